@@ -129,6 +129,9 @@ func New(addresses []string, options ...Option) (*Client, error) {
 	return client, nil
 }
 
+// clusterKey is the key of a context's value: the id of the only cluster that may carry a request out.
+type clusterKey struct{}
+
 // encoded is a body that is JSON already.
 type encoded []byte
 
@@ -196,6 +199,9 @@ func (c *Client) try(ctx context.Context, idempotencyKey, method, address string
 	}
 	if idempotencyKey != "" {
 		request.Header.Set("Idempotency-Key", idempotencyKey)
+	}
+	if cluster, isBound := ctx.Value(clusterKey{}).(string); isBound {
+		request.Header.Set("Tallymark-Cluster", cluster)
 	}
 	response, err := c.http.Do(request)
 	if err != nil {

@@ -59,9 +59,10 @@ type Result struct {
 
 // Rejected is an event that is not stored.
 type Rejected struct {
-	Index  int // among the events of the call
-	Code   string
-	Detail string
+	Index   int // among the events of the call
+	Code    string
+	Detail  string
+	Curable bool // whether the event can be stored once the cause is gone
 }
 
 // RejectedError lists events that are not stored; all others of the call are.

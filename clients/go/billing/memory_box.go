@@ -67,7 +67,11 @@ func (m *memoryBox) close() (*UnsentError, error) {
 	}
 	left := &UnsentError{}
 	for _, one := range m.entries {
-		left.Events = append(left.Events, trackedEvent(one.text))
+		if one.isSettlement() {
+			left.Settlements = append(left.Settlements, queuedSettlement(one.text))
+		} else {
+			left.Events = append(left.Events, trackedEvent(one.text))
+		}
 		left.Bytes += int64(len(one.text))
 	}
 	return left, nil

@@ -2,15 +2,16 @@ package billing
 
 // Tracked events in a folder that several processes may share. The files are the queue, so memory stays bounded during an outage.
 //
-// A client appends to segment files of its own, named <created>-<random>.<host>-<pid>.go-outbox, and touches them each second. Another
-// client takes a segment over, by renaming it, once the process is gone or the file has not been touched for ten seconds.
+// A client appends to segment files of its own (file_names.go), and touches them each second. Another client of the same cluster
+// takes a segment over, by renaming it, once the process is gone or the file has not been touched for ten seconds.
 //
 // The standard library has no portable file locks, so a paused process can be taken for dead. That loses nothing. A writer checks after each
 // write that its file still has its name, and otherwise writes the event again to a new segment. It also sends its own segments through
 // files that it keeps open. Some events are then sent twice, and their ids make them count once.
+//
+// Files of kept entries and damaged files are spare: they count towards the folder's limit, and give way to new events.
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -18,9 +19,9 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -33,12 +34,8 @@ const (
 	outboxSegments     = 64                     // that fill the folder; also the most that a client has taken over at a time
 	silentTime         = 10 * time.Second       // after which a segment's owner counts as dead
 	recountTime        = 100 * time.Millisecond // the shortest interval at which a full folder is measured
-	refusedBytesMax    = 8 << 20                // of refused.jsonl, and of the one before it
-	damageBytesMax     = 64 << 10               // that are kept of one damaged place
 	writeAttempts      = 3
 )
-
-var segmentName = regexp.MustCompile(`^(\d+)-\w+\.([0-9a-f]+)-(\d+)\.go-outbox$`)
 
 // segment is an open file of the outbox. Its records in [sent, end) wait.
 type segment struct {
@@ -46,19 +43,22 @@ type segment struct {
 	file      *os.File
 	sent, end int64
 	isOwn     bool
+	isDamaged bool
 }
 
-// listed is a segment of any client, as the folder shows it.
+// listed is a segment of any client, or a spare file, as the folder shows it.
 type listed struct {
-	path, created, host string
-	pid                 int
-	touched             time.Time
+	path, created, host, label string
+	size                       int64
+	pid                        int
+	touched                    time.Time
 }
 
 type outbox struct {
-	folder   string
-	host     string // equal for processes that see each other's pids
-	bytesMax int64
+	folder    string
+	host      string // equal for processes that see each other's pids
+	bytesMax  int64
+	addresses []string // their labels
 
 	mutex          sync.Mutex
 	own, adopted   []*segment // the oldest first
@@ -69,9 +69,15 @@ type outbox struct {
 	measured       time.Time
 	isAdoptedsTurn bool
 	scratch        []byte
+	label          string          // of this client's files
+	hasContact     bool            // whether a server has told its cluster
+	needsContact   bool            // whether abandoned files wait for that
+	strangers      map[string]bool // the labels of other clusters' files that are reported
+	spare          []listed        // the oldest first
+	reports        []error         // that the tracker passes on, without the mutex
 }
 
-func openOutbox(folder string, bytesMax int64) (*outbox, error) {
+func openOutbox(folder string, bytesMax int64, addresses []string) (*outbox, error) {
 	if folder == "" {
 		return nil, fmt.Errorf("%w: an outbox is the path of a folder", ErrInvalid)
 	}
@@ -84,17 +90,63 @@ func openOutbox(folder string, bytesMax int64) (*outbox, error) {
 	}
 	name, _ := os.Hostname()
 	namespace, _ := os.Readlink("/proc/self/ns/pid") // only Linux has it
-	box := &outbox{folder: folder, host: fmt.Sprintf("%x", crc32.ChecksumIEEE([]byte(name+namespace))), bytesMax: bytesMax}
+	box := &outbox{folder: folder, host: fmt.Sprintf("%x", crc32.ChecksumIEEE([]byte(name+namespace))), bytesMax: bytesMax, strangers: map[string]bool{}}
+	for _, address := range addresses {
+		box.addresses = append(box.addresses, addressLabel(address))
+	}
+	box.label = box.addresses[0]
 	if err := box.begin(time.Now()); err != nil { // a folder that can't be written fails here, and not in a request
-		return nil, box.failure(errors.Join(err, box.seal()))
+		if err = errors.Join(err, box.seal()); !isDiskFull(err) {
+			return nil, box.failure(err)
+		}
 	}
 	return box, nil
+}
+
+func isDiskFull(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}
+
+// connected learns which cluster answers, before anything is sent to it. Segments that name another cluster stay for that one.
+func (o *outbox) connected(cluster string) error {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	var err error
+	o.hasContact, o.needsContact = true, false
+	if earlier, label := o.label, clusterLabel(cluster); cluster != "" && label != earlier {
+		if !slices.Contains(o.addresses, earlier) {
+			var left int64
+			if left, err = o.leaveSegments(); left > 0 {
+				o.reports = append(o.reports, fmt.Errorf("%w: %d bytes of tracked events stay in %s for %s", ErrOtherCluster, left, o.folder, earlier))
+			}
+			o.settled = o.added
+		}
+		for _, one := range o.own {
+			path := strings.TrimSuffix(one.path, earlier+".go-outbox") + label + ".go-outbox"
+			if renaming := os.Rename(one.path, path); renaming == nil {
+				one.path = path
+			} else {
+				err = errors.Join(err, unlessMissing(renaming))
+			}
+		}
+		o.label = label
+	}
+	return o.failure(errors.Join(err, o.takeOverAbandoned()))
+}
+
+// takeReports returns what the application hasn't been told yet.
+func (o *outbox) takeReports() []error {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	reports := o.reports
+	o.reports = nil
+	return reports
 }
 
 func (o *outbox) progress() progress {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
-	return progress{added: o.added, settled: o.settled, hasAdopted: len(o.adopted) > 0}
+	return progress{added: o.added, settled: o.settled, hasAdopted: len(o.adopted) > 0 || o.needsContact, needsContact: o.needsContact}
 }
 
 func (o *outbox) add(one entry) error {
@@ -105,8 +157,10 @@ func (o *outbox) add(one entry) error {
 	if err == nil || errors.Is(err, ErrOutboxFull) {
 		return err
 	}
-	err = errors.Join(err, o.seal()) // a part of the record may be in the file, where it stays a torn tail
-	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
+	if o.active != nil {
+		err = errors.Join(err, o.active.file.Truncate(o.active.end)) // a part of the record would look like damage
+	}
+	if err = errors.Join(err, o.seal()); isDiskFull(err) {
 		return fmt.Errorf("%w: %w", ErrOutboxFull, err)
 	}
 	return o.failure(err)
@@ -148,10 +202,13 @@ func (o *outbox) checkRoom(size int64, now time.Time) error {
 	}
 	fits := func() bool { return o.bytes+headerBytes+size <= o.bytesMax }
 	// The files of other clients are measured before each new segment, so each client passes the limit by at most one segment.
-	if (fits() && o.active == nil) || (!fits() && now.Sub(o.measured) >= recountTime) {
+	if (fits() && o.active == nil) || (!fits() && (len(o.spare) > 0 || now.Sub(o.measured) >= recountTime)) {
 		if _, err := o.measure(); err != nil {
 			return err
 		}
+	}
+	if err := o.dropSpare(headerBytes + size); err != nil {
+		return err
 	}
 	if !fits() {
 		return fmt.Errorf("%w: %s has reached its limit of %d bytes", ErrOutboxFull, o.folder, o.bytesMax)
@@ -178,29 +235,30 @@ func (o *outbox) next(most int) (batch, error) {
 		return batch{}, o.failure(err)
 	}
 	if entries, size := decodeRecords(data, most); size > 0 || left == 0 {
-		return batch{entries: entries, segment: from, size: int64(size)}, nil
+		return batch{entries: entries, segment: from, size: int64(size), segmentBytes: start + left}, nil
 	}
 	if data, err = readAt(from.file, start, left); err != nil {
 		return batch{}, o.failure(err)
 	}
-	size, isTorn := recordGap(data)
-	skipped := batch{segment: from, size: int64(size)}
-	if size == len(data) {
+	skipped := batch{segment: from, size: int64(recordGap(data)), isDamaged: true}
+	if skipped.size == int64(len(data)) {
 		skipped.size = left
 	}
-	if from.isOwn || !isTorn {
-		skipped.damage = fmt.Errorf("%w: the events in %d bytes at offset %d of %s are lost, and refused.jsonl has what is readable",
-			ErrOutboxDamaged, skipped.size, start, from.path)
-		line := refusedLine{Code: "outbox_damaged", Message: skipped.damage.Error(), Text: string(data[:min(size, damageBytesMax)])}
-		skipped.damage = errors.Join(skipped.damage, o.keep([]refusedLine{line}))
-	}
 	return skipped, nil
+}
+
+func (o *outbox) reportDamage(one *segment, size int64) {
+	one.isDamaged = true
+	o.reports = append(o.reports, fmt.Errorf("%w: tracked events may be lost in %d bytes of %s, and the file is kept as *%s", ErrOutboxDamaged, size, one.path, damagedSuffix))
 }
 
 func (o *outbox) settle(done batch) error {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
 	from := done.segment
+	if done.isDamaged {
+		o.reportDamage(from, done.size)
+	}
 	from.sent += done.size
 	if from.isOwn {
 		o.settled += done.size
@@ -214,40 +272,6 @@ func (o *outbox) settle(done batch) error {
 		err = errors.Join(err, o.takeOverAbandoned())
 	}
 	return o.failure(err)
-}
-
-// refusedLine is a line of refused.jsonl.
-type refusedLine struct {
-	At      time.Time       `json:"at"`
-	Code    string          `json:"code"`
-	Message string          `json:"message"`
-	Event   json.RawMessage `json:"event,omitempty"`
-	Text    string          `json:"text,omitempty"` // of damaged bytes
-}
-
-// keep appends lines to refused.jsonl.
-func (o *outbox) keep(lines []refusedLine) error {
-	var data []byte
-	for _, line := range lines {
-		line.At = time.Now().UTC()
-		text, err := json.Marshal(line)
-		if err != nil {
-			return o.failure(err)
-		}
-		data = append(append(data, text...), '\n')
-	}
-	path := filepath.Join(o.folder, "refused.jsonl")
-	if info, err := os.Stat(path); err == nil && info.Size()+int64(len(data)) > refusedBytesMax {
-		if err := unlessMissing(os.Rename(path, filepath.Join(o.folder, "refused.old.jsonl"))); err != nil {
-			return o.failure(err)
-		}
-	}
-	file, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
-	if err != nil {
-		return o.failure(err)
-	}
-	_, err = file.Write(data)
-	return o.failure(errors.Join(err, file.Close()))
 }
 
 // tick shows that this client lives, deletes its idle segment, and takes over what dead clients left. It is to be called each second.
@@ -276,24 +300,31 @@ func (o *outbox) adopt() error {
 func (o *outbox) close() (*UnsentError, error) {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
-	err := o.seal()
-	left := &UnsentError{Outbox: o.folder}
+	o.needsContact = false
+	left, err := o.leaveSegments()
+	if left == 0 {
+		return nil, o.failure(err)
+	}
+	return &UnsentError{Outbox: o.folder, Bytes: left}, o.failure(err)
+}
+
+// leaveSegments gives all segments up, and returns their unsent bytes.
+func (o *outbox) leaveSegments() (left int64, err error) {
+	err = o.seal()
 	for _, one := range slices.Concat(o.own, o.adopted) {
-		left.Bytes += one.end - one.sent
+		left += one.end - one.sent
 		// The old time makes the segment abandoned at once, though this process may live on.
 		err = errors.Join(err, one.file.Close(), unlessMissing(touch(one.path, time.Unix(1, 0))))
 	}
-	if left.Bytes == 0 {
-		left = nil
-	}
-	return left, o.failure(err)
+	o.own, o.adopted = nil, nil
+	return left, err
 }
 
 func (o *outbox) begin(now time.Time) error {
 	if err := os.MkdirAll(o.folder, 0o700); err != nil {
 		return err
 	}
-	path := o.newPath(strconv.FormatInt(now.UnixMilli(), 10))
+	path := o.newPath(strconv.FormatInt(now.UnixMilli(), 10), o.label)
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
@@ -319,6 +350,9 @@ func (o *outbox) remove(done *segment) error {
 	isDone := func(one *segment) bool { return one == done }
 	o.own, o.adopted = slices.DeleteFunc(o.own, isDone), slices.DeleteFunc(o.adopted, isDone)
 	o.bytes -= done.end
+	if done.isDamaged {
+		return errors.Join(done.file.Close(), unlessMissing(os.Rename(done.path, done.path+damagedSuffix)))
+	}
 	return errors.Join(done.file.Close(), unlessMissing(os.Remove(done.path)))
 }
 
@@ -330,17 +364,31 @@ func (o *outbox) takeOverAbandoned() error {
 			continue
 		}
 		if time.Since(one.touched).Abs() > silentTime || (one.host == o.host && !lives(one.pid)) {
-			err = errors.Join(err, unlessMissing(o.takeOver(one)))
+			err = errors.Join(err, unlessMissing(o.takeOverIfOurs(one)))
 		}
 	}
 	return err
+}
+
+// takeOverIfOurs takes an abandoned segment over if it is for this client's cluster.
+func (o *outbox) takeOverIfOurs(one listed) error {
+	switch {
+	case one.size <= headerBytes || one.label == "" || one.label == o.label || slices.Contains(o.addresses, one.label):
+		return o.takeOver(one)
+	case !o.hasContact:
+		o.needsContact = true
+	case !o.strangers[one.label]:
+		o.strangers[one.label] = true
+		o.reports = append(o.reports, fmt.Errorf("%w: %s has events for %s, which this client of %s doesn't send: see `tallymark outbox show`", ErrOtherCluster, o.folder, one.label, o.label))
+	}
+	return nil
 }
 
 func (o *outbox) takeOver(one listed) error {
 	if err := touch(one.path, time.Now()); err != nil { // or a third client would take the renamed file
 		return err
 	}
-	path := o.newPath(one.created)
+	path := o.newPath(one.created, one.label)
 	if err := os.Rename(one.path, path); err != nil {
 		return err
 	}
@@ -353,32 +401,47 @@ func (o *outbox) takeOver(one listed) error {
 	if err != nil || seekErr != nil {
 		return errors.Join(err, seekErr, file.Close())
 	}
-	o.adopted = append(o.adopted, &segment{path: path, file: file, sent: min(end, unsentOffset(header)), end: end})
+	offset, isIntact := unsentOffset(header)
+	adopted := &segment{path: path, file: file, sent: min(end, offset), end: end}
+	if o.adopted = append(o.adopted, adopted); end > 0 && !isIntact {
+		o.reportDamage(adopted, min(end, headerBytes))
+	}
 	return nil
 }
 
-// measure returns the folder's segments, and notes their size.
+// measure returns the folder's segments, and notes their size and the spare files.
 func (o *outbox) measure() ([]listed, error) {
 	files, err := os.ReadDir(o.folder)
 	if unlessMissing(err) != nil {
 		return nil, err
 	}
 	var found []listed
-	o.bytes, o.measured = 0, time.Now()
+	o.bytes, o.measured, o.spare = 0, time.Now(), nil
 	for _, file := range files {
 		parts := segmentName.FindStringSubmatch(file.Name())
-		if info, err := file.Info(); parts != nil && err == nil {
-			pid, _ := strconv.Atoi(parts[3])
-			found = append(found, listed{filepath.Join(o.folder, file.Name()), parts[1], parts[2], pid, info.ModTime()})
-			o.bytes += info.Size()
+		info, err := file.Info()
+		if err != nil || (parts == nil && !isSpare(file.Name())) {
+			continue
 		}
+		one := listed{path: filepath.Join(o.folder, file.Name()), size: info.Size(), touched: info.ModTime()}
+		if o.bytes += one.size; parts == nil {
+			o.spare = append(o.spare, one)
+			continue
+		}
+		one.created, one.host, one.label = parts[1], parts[2], parts[4]
+		one.pid, _ = strconv.Atoi(parts[3])
+		found = append(found, one)
 	}
+	slices.SortStableFunc(o.spare, func(one, other listed) int { return one.touched.Compare(other.touched) })
 	return found, nil
 }
 
 // newPath returns a path that no other client uses, not even one in this process.
-func (o *outbox) newPath(created string) string {
-	return filepath.Join(o.folder, fmt.Sprintf("%s-%s.%s-%d.go-outbox", created, newID(), o.host, os.Getpid()))
+func (o *outbox) newPath(created, label string) string {
+	if label != "" {
+		label = "." + label
+	}
+	return filepath.Join(o.folder, fmt.Sprintf("%s-%s.%s-%d%s.go-outbox", created, newID(), o.host, os.Getpid(), label))
 }
 
 // failure names the outbox in an error; nil stays nil.

@@ -4,7 +4,7 @@ package billing
 //
 //	segment   "TMO1" | offset of the first unsent record | CRC-32 of the offset | record | record | ...
 //	record    length of the payload | CRC-32 of the payload | payload
-//	payload   when the event was queued, in Unix seconds | the event as JSON
+//	payload   when the event was queued, in Unix seconds | the entry as JSON
 
 import (
 	"bytes"
@@ -23,11 +23,13 @@ const (
 
 var little = binary.LittleEndian
 
-// entry is a tracked event that waits.
+// entry is a tracked event or a settlement that waits.
 type entry struct {
 	text   []byte // JSON
 	queued time.Time
 }
+
+func (one entry) isSettlement() bool { return bytes.HasPrefix(one.text, []byte(`{"type":`)) }
 
 func segmentHeader(offset int64) []byte {
 	header := little.AppendUint32([]byte("TMO1"), uint32(offset))
@@ -35,13 +37,13 @@ func segmentHeader(offset int64) []byte {
 }
 
 // unsentOffset returns the offset of the first unsent record. After damage it is that of the first record: ids make a second sending harmless.
-func unsentOffset(header []byte) int64 {
+func unsentOffset(header []byte) (offset int64, isIntact bool) {
 	if len(header) == headerBytes {
 		if offset := int64(little.Uint32(header[4:])); bytes.Equal(header, segmentHeader(offset)) {
-			return max(offset, headerBytes)
+			return max(offset, headerBytes), true
 		}
 	}
-	return headerBytes
+	return headerBytes, false
 }
 
 // encodeRecord returns an event's record, in the memory of scratch if it fits there.
@@ -66,19 +68,14 @@ func decodeRecords(data []byte, most int) (entries []entry, size int) {
 	return entries, size
 }
 
-// recordGap returns the size of the unreadable bytes that begin the rest of a segment, and whether they are a torn tail: a write that never ended.
-func recordGap(rest []byte) (size int, isTorn bool) {
-	for size = 1; size < len(rest); size++ {
+// recordGap returns the size of the unreadable bytes that begin the rest of a segment.
+func recordGap(rest []byte) int {
+	for size := 1; size < len(rest); size++ {
 		if recordSize(rest[size:]) > 0 {
-			return size, false
+			return size
 		}
 	}
-	if len(rest) <= textStart {
-		return len(rest), true
-	}
-	stated := frameBytes + int64(little.Uint32(rest))
-	isWhole := crc32.ChecksumIEEE(rest[frameBytes:]) == little.Uint32(rest[4:]) // then only its length is damaged
-	return len(rest), stated > int64(len(rest)) && stated <= recordBytesMax && !isWhole
+	return len(rest)
 }
 
 // recordSize returns the size of the record that begins data, or 0 if no intact record does.

@@ -2,9 +2,12 @@ package billing
 
 import (
 	"context"
+	"encoding/json"
 	"net/http"
 	"time"
 )
+
+const settlePath = "/v1/reservations/settle"
 
 // TakeRequest is an event that is stored only if the account's grants and caps have room for it.
 type TakeRequest struct {
@@ -66,12 +69,33 @@ func (c *Client) Hold(ctx context.Context, reservation Reservation, amount strin
 	return held, err
 }
 
+// Settlement is the usage under a reservation: by metric, as text in units.
+type Settlement struct {
+	Reservation
+	Used map[string]string `json:"used,omitempty"`
+}
+
 // Settle stores what was used, by metric and as text in units, and ends a reservation. Without usage, it only releases it. A retry is safe.
+//
+// The settlement goes into the queue of tracked events first. So it is also stored if the context has ended, as that of a request whose
+// reader has hung up, or if the server is away. The call returns ErrUnavailable then, and the client keeps trying until it is closed.
 func (c *Client) Settle(ctx context.Context, reservation Reservation, used map[string]string) error {
-	document := struct {
-		Reservation
-		Used map[string]string `json:"used,omitempty"`
-	}{reservation, used}
-	_, err := c.send(ctx, newID(), http.MethodPost, "/v1/reservations/settle", nil, document, nil)
-	return err
+	settlement := Settlement{reservation, used}
+	text, err := json.Marshal(struct {
+		Type string `json:"type"`
+		Settlement
+	}{"settlement", settlement})
+	if err != nil {
+		return err
+	}
+	return c.tracker.attempt(entry{text, time.Now()}, func() error {
+		_, err := c.send(ctx, newID(), http.MethodPost, settlePath, nil, settlement, nil)
+		return err
+	})
+}
+
+// queuedSettlement returns the settlement whose text Settle has made.
+func queuedSettlement(text []byte) (found Settlement) {
+	_ = json.Unmarshal(text, &found) // Settle has marshalled it, and a checksum has guarded it since
+	return found
 }

@@ -17,27 +17,32 @@ var (
 	ErrOutboxFull    = errors.New("the outbox is full, and the event is not tracked")
 	ErrOutboxDamaged = errors.New("the outbox is damaged")
 	ErrRefused       = errors.New("tracked events are refused")
+	ErrDropped       = errors.New("the outbox is full, and makes room for new events")
+	ErrOtherCluster  = errors.New("the outbox has events for another cluster")
 	ErrClosed        = errors.New("the client is closed")
 )
 
 // Refusal is a tracked event that the server has refused, or with the code "too_old" one whose id the server may have forgotten.
 type Refusal struct {
-	Event  Event
-	Code   string
-	Detail string
+	Event      Event
+	Code       string
+	Detail     string
+	IsKept     bool        // whether the outbox keeps the event for `tallymark outbox resend`
+	Settlement *Settlement // in place of Event, if a settlement is refused after its call has returned
 }
 
 // UnsentError says which tracked events were not known to be stored when the client was closed.
 type UnsentError struct {
-	Outbox string  // the folder in which the events stay for the next client; empty without an outbox
-	Events []Event // without an outbox: the events, with their ids and times, so that Ingest or Track counts each once
-	Bytes  int64
-	cause  error
+	Outbox      string       // the folder in which the events stay for the next client; empty without an outbox
+	Events      []Event      // without an outbox: the events, with their ids and times, so that Ingest or Track counts each once
+	Settlements []Settlement // without an outbox: the arguments for Settle
+	Bytes       int64
+	cause       error
 }
 
 func (e *UnsentError) Error() string {
 	if e.Outbox == "" {
-		return fmt.Sprintf("%d tracked events may not be stored, so send them again: %v", len(e.Events), e.cause)
+		return fmt.Sprintf("%d tracked events may not be stored, so send them again: %v", len(e.Events)+len(e.Settlements), e.cause)
 	}
 	return fmt.Sprintf("%d bytes of tracked events stay in the outbox %s, for the next client to send: %v", e.Bytes, e.Outbox, e.cause)
 }
@@ -53,8 +58,8 @@ type trackOptions struct {
 	onError     func(error)
 }
 
-// WithOutbox keeps tracked events in a folder on a local disk, where they survive the process. Processes that send to the same server
-// with the same rights may share the folder, and send what a dead one left.
+// WithOutbox keeps tracked events in a folder on a local disk, where they survive the process. Processes whose keys have
+// the same rights may share the folder, and send what a dead one left.
 func WithOutbox(folder string) Option { return func(c *Client) { c.tracking.outbox = &folder } }
 
 // WithOutboxBytes limits the size of the events in the outbox, from 64 KiB to 4 GiB. The default is 256 MiB, about 1.5 million events.
@@ -76,7 +81,7 @@ func (o trackOptions) build(client *Client) (*tracker, error) {
 	}
 	if o.onRefused == nil {
 		o.onRefused = func(one Refusal) {
-			slog.Error("tallymark: a tracked event is refused", "code", one.Code, "detail", one.Detail, "event", one.Event)
+			slog.Error("tallymark: a tracked event is refused", "code", one.Code, "detail", one.Detail, "event", one.Event, "settlement", one.Settlement, "kept", one.IsKept)
 		}
 	}
 	if o.outbox == nil {
@@ -89,7 +94,7 @@ func (o trackOptions) build(client *Client) (*tracker, error) {
 	if o.outboxBytes != nil {
 		size = *o.outboxBytes
 	}
-	folder, err := openOutbox(*o.outbox, size)
+	folder, err := openOutbox(*o.outbox, size, client.addresses)
 	if err != nil {
 		return nil, err
 	}

@@ -182,8 +182,11 @@ func TestRefusedTrackedEventsCostNoOthers(t *testing.T) {
 		expectError(f.T, client.Flush(f.ctx), billing.ErrRefused)
 		must(f.T, client.Close())
 		f.expectTotal(3)
-		kept, _ := os.ReadFile(filepath.Join(f.folder, "refused.jsonl"))
-		if !slices.Equal(refused, []string{"unknown_metric 7 wrong"}) || strings.Count(string(kept), `"id":"wrong"`) != len(options) {
+		var kept []byte
+		if paths, _ := filepath.Glob(filepath.Join(f.folder, "refused-*")); len(paths) > 0 {
+			kept, _ = os.ReadFile(paths[0])
+		}
+		if !slices.Equal(refused, []string{"unknown_metric 7 wrong"}) || strings.Count(string(kept), `"wrong"`) != len(options) {
 			f.Fatal(refused, string(kept))
 		}
 	})
@@ -216,6 +219,19 @@ func TestTrackedEventsOutlastAWrongKey(t *testing.T) {
 	expectError(t, abandon(client), billing.ErrNotAllowed)
 	must(t, f.client(billing.WithOutbox(f.folder)).Close())
 	f.expectTotal(5)
+}
+
+// The context of a request ends when its reader hangs up.
+func TestASettlementWithAnEndedContextIsStored(t *testing.T) {
+	f := newTracking(t)
+	client := f.client()
+	createFeature(t, f.ctx, `{"code": "go_settled"}`)
+	job := billing.Reservation{Account: "a", Feature: "go_settled", ID: "job"}
+	ended, cancel := context.WithCancel(f.ctx)
+	cancel()
+	expectError(t, client.Settle(ended, job, map[string]string{f.metric: "6"}), billing.ErrUnavailable)
+	must(t, client.Close())
+	f.expectTotal(6)
 }
 
 func TestAFullOutboxRefusesTheCall(t *testing.T) {
@@ -291,13 +307,17 @@ func TestAnOutboxThatIsTakenFromALivingClientLosesNothing(t *testing.T) {
 	f.expectTotal(11)
 }
 
-func TestATornTailOfAnOutboxIsSkipped(t *testing.T) {
+func TestATornTailOfAnOutboxIsReported(t *testing.T) {
 	f := newTracking(t)
 	path, data := f.leave(1, 2)
 	first := 12 + (len(data)-12)/2
 	for _, size := range []int{0, 5, 12, 20, first + 1, first + 8, first + 13, len(data) - 1} {
 		f.rewrite(path, data[:size])
-		must(t, f.client(billing.WithOutbox(f.folder)).Close())
+		if err := f.client(billing.WithOutbox(f.folder)).Close(); size == 0 || size == 12 {
+			must(t, err)
+		} else {
+			expectError(t, err, billing.ErrOutboxDamaged)
+		}
 		f.expectTotal(int64(size / first))
 		if len(f.segments()) > 0 {
 			t.Fatal(size, f.segments())

@@ -2,6 +2,9 @@ package billing
 
 // The tracker sends tracked events from a box, and retries through any outage. An event leaves the box only once it is stored or its
 // refusal is reported. Its text, with its id and time, never changes, so every sending after the first is a duplicate.
+//
+// Settle queues its entry first, and then makes its own attempt. Its claim tells the sender whether the entry still has to be sent. So the
+// call waits behind no other entry.
 
 import (
 	"context"
@@ -18,6 +21,7 @@ const (
 	lingerTime    = 5 * time.Millisecond // for which an event waits for others
 	tickTime      = time.Second
 	trackedEvents = 5_000               // of one request
+	lateTime      = 2 * time.Second     // after which a settlement brings its own time, because an outage may span the end of a month
 	windowDefault = 35 * 24 * time.Hour // for which a server that doesn't tell remembers ids
 	tooOld        = "the event has waited too long for a server that remembers ids for %d seconds (dedup_window_seconds), and may be stored already: look for it before you send it again"
 )
@@ -37,14 +41,35 @@ type box interface {
 type progress struct {
 	added, settled int64
 	hasAdopted     bool // whether events of dead clients wait
+	needsContact   bool // whether they wait for the server to tell its cluster
 }
 
 // batch is what one request sends.
 type batch struct {
-	entries []entry
-	segment *segment // of an outbox
-	size    int64    // in the segment
-	damage  error    // set if the batch stands for unreadable bytes
+	entries      []entry
+	segment      *segment // of an outbox
+	size         int64    // in the segment
+	segmentBytes int64    // of the whole segment
+	isDamaged    bool     // whether the batch stands for unreadable bytes
+}
+
+// server is what the server has told about itself.
+type server struct {
+	window  time.Duration // for which it remembers ids
+	cluster *string
+}
+
+// claim says whether a call's own attempt has dealt with its entry.
+type claim struct {
+	ended  chan struct{}
+	isDone bool // is set before ended is closed
+}
+
+// refusedEntry is an entry that the server doesn't accept.
+type refusedEntry struct {
+	entry
+	code, detail string
+	isCurable    bool
 }
 
 type tracker struct {
@@ -59,7 +84,8 @@ type tracker struct {
 	running sync.WaitGroup
 	wake    chan struct{}
 
-	window *time.Duration // for which the server remembers ids; nil until it has told. Only the sender uses it
+	server *server  // nil until it has told, and after a refusal. Only the sender uses it
+	claims sync.Map // a *claim by its entry's text
 
 	closing  sync.RWMutex // held for reading while a caller changes the box
 	isClosed bool
@@ -93,6 +119,52 @@ func (t *tracker) add(one entry) error {
 		t.wakeSender()
 	}
 	return err
+}
+
+// attempt queues a settlement, and then makes the caller's own attempt at it.
+func (t *tracker) attempt(one entry, call func() error) error {
+	own := &claim{ended: make(chan struct{})}
+	defer close(own.ended)
+	t.claims.Store(string(one.text), own)
+	if len(one.text) > eventBytesMax || t.add(one) != nil {
+		t.claims.CompareAndDelete(string(one.text), own)
+		return call()
+	}
+	err := call()
+	refused, isRefused := refusalOf(one, err)
+	if own.isDone = err == nil || isRefused; isRefused {
+		t.keep([]refusedEntry{refused}, 0)
+	}
+	return err
+}
+
+// refusalOf returns the refusal that the error of a settlement stands for, if it does.
+func refusalOf(one entry, err error) (refusedEntry, bool) {
+	var refusal *Error
+	if !errors.As(err, &refusal) || refusal.Code == "" || refusal.Code == "other_cluster" { // a proxy's refusal has no code
+		return refusedEntry{}, false
+	}
+	switch refusal.Status {
+	case http.StatusNotFound:
+		return refusedEntry{one, "unknown_metric", refusal.Detail, true}, true
+	case http.StatusBadRequest, http.StatusForbidden, http.StatusConflict, http.StatusRequestEntityTooLarge:
+		return refusedEntry{one, refusal.Code, refusal.Detail, refusal.Status == http.StatusForbidden}, true
+	}
+	return refusedEntry{}, false
+}
+
+// passReportsOn tells the application what the outbox has noticed.
+func (t *tracker) passReportsOn() {
+	if t.outbox == nil {
+		return
+	}
+	for _, err := range t.outbox.takeReports() {
+		if t.options.onError(err); errors.Is(err, ErrOutboxDamaged) {
+			t.mutex.Lock()
+			t.damage = err
+			t.mutex.Unlock()
+		}
+	}
 }
 
 func (t *tracker) wakeSender() {
@@ -146,6 +218,7 @@ func (t *tracker) waitSettled(ctx context.Context) error {
 
 // takeFailures returns what has kept events from being stored since its last call.
 func (t *tracker) takeFailures() error {
+	t.passReportsOn()
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
 	count, damage := t.refused, t.damage
@@ -186,6 +259,7 @@ func (t *tracker) maintain() {
 			t.options.onError(err)
 		}
 		isFailing = err != nil
+		t.passReportsOn()
 		t.wakeSender()
 		if !t.pause(tickTime) {
 			return
@@ -222,50 +296,82 @@ func (t *tracker) drain() {
 	mark, most, pause := t.box.progress().added, trackedEvents, firstPause
 	for now := t.box.progress(); now.settled < mark || now.hasAdopted; now = t.box.progress() {
 		var next batch
-		err := t.learnWindow()
-		if err == nil {
+		var entries []entry
+		var err error
+		if !now.needsContact {
 			next, err = t.box.next(most)
+			entries = t.unclaimed(next.entries)
 		}
-		if err == nil {
-			err = t.store(next)
+		isConnecting := err == nil && (now.needsContact || (t.server == nil && len(entries) > 0))
+		if isConnecting {
+			err = t.connect() // the batch may be for another cluster
+		} else if err == nil && t.ctx.Err() == nil {
+			err = t.store(next, entries)
 		}
 		if t.ctx.Err() != nil {
 			return
 		}
-		if ofSomeEvent(err) != nil && len(next.entries) > 1 {
-			most = len(next.entries) / 2 // the other events are not to blame
+		if !isConnecting && ofSomeEvent(err) != nil && len(entries) > 1 {
+			most = len(entries) / 2 // the other events are not to blame
 			continue
 		}
-		t.note(err)
-		if err == nil {
-			most, pause = min(2*most, trackedEvents), firstPause
-		} else if t.pause(pause/2 + rand.N(pause)) {
+		t.note(err, isConnecting)
+		if err != nil {
+			if !errors.Is(err, ErrUnavailable) {
+				t.server = nil
+			}
+			t.pause(pause/2 + rand.N(pause))
 			pause = min(2*pause, longestPause)
+		} else if !isConnecting {
+			most, pause = min(2*most, trackedEvents), firstPause
 		}
 	}
 }
 
+// unclaimed returns the entries that their callers' own attempts haven't dealt with.
+func (t *tracker) unclaimed(entries []entry) []entry {
+	return slices.DeleteFunc(slices.Clone(entries), func(one entry) bool {
+		if !one.isSettlement() {
+			return false
+		}
+		found, isClaimed := t.claims.Load(string(one.text))
+		if !isClaimed {
+			return false
+		}
+		select {
+		case <-found.(*claim).ended:
+			return found.(*claim).isDone
+		case <-t.ctx.Done():
+			return false
+		}
+	})
+}
+
 // note tells waiting callers the outcome of an attempt, and reports a failure once.
-func (t *tracker) note(err error) {
+func (t *tracker) note(err error, isConnecting bool) {
 	t.mutex.Lock()
 	last := t.failure
-	t.failure = err
+	if err != nil || !isConnecting {
+		t.failure = err
+	}
 	close(t.changed)
 	t.changed = make(chan struct{})
 	t.mutex.Unlock()
+	var refusal *Error
+	if errors.As(err, &refusal) && refusal.Code == "other_cluster" {
+		return // the outbox reports it
+	}
 	if err != nil && (last == nil || errors.Is(err, ErrUnavailable) != errors.Is(last, ErrUnavailable)) {
 		t.options.onError(fmt.Errorf("tracked events wait, and are retried: %w", err))
 	}
 }
 
-// learnWindow asks the server once. A key that may store no events fails here, which is no fault of the events: they wait.
-func (t *tracker) learnWindow() error {
-	if t.window != nil {
-		return nil
-	}
+// connect asks the server about itself. A key that may store no events fails here, which is no fault of the entries: they wait.
+func (t *tracker) connect() error {
 	var answer struct {
 		Stored  *int
 		Seconds *int64 `json:"dedup_window_seconds"`
+		Cluster *string
 	}
 	if _, err := t.client.call(t.ctx, http.MethodPost, "/v1/events", nil, encoded("[]"), &answer); err != nil {
 		return err
@@ -273,48 +379,108 @@ func (t *tracker) learnWindow() error {
 	if answer.Stored == nil {
 		return errForeign
 	}
-	window := windowDefault
+	found := &server{window: windowDefault, cluster: answer.Cluster}
 	if answer.Seconds != nil {
-		window = time.Duration(*answer.Seconds) * time.Second
+		found.window = time.Duration(*answer.Seconds) * time.Second
 	}
-	t.window = &window
+	if t.outbox != nil {
+		if err := t.outbox.connected(found.id()); err != nil {
+			return err
+		}
+	}
+	t.server = found
 	return nil
 }
 
-// store sends a batch, reports its refused events, and takes it out of the box. It fails if the outcome of an event is unknown.
-func (t *tracker) store(next batch) error {
-	if next.damage != nil {
-		t.options.onError(next.damage)
-		t.mutex.Lock()
-		t.damage = next.damage
-		t.mutex.Unlock()
+// id returns the id of the server's cluster; empty if it hasn't told any.
+func (s *server) id() string {
+	if s.cluster == nil {
+		return ""
 	}
-	var fresh []entry
-	var refused []refusedLine
-	// No attempt begins after 6/7 of the window, which is 30 of 35 days, or goes on after 13/14. The rest is for requests on their way.
-	window, attempt, now := *t.window, defaultTimeout, time.Now().Round(0) // the wall clock also runs while a machine sleeps
+	return *s.cluster
+}
+
+// store sends a batch's entries, reports the refused ones, and takes the batch out of the box. It fails if the outcome of an entry is unknown.
+func (t *tracker) store(next batch, entries []entry) error {
+	if len(entries) > 0 {
+		refused, err := t.sendEntries(entries)
+		if err != nil {
+			return err
+		}
+		t.refuse(refused, next)
+	}
 	for _, one := range next.entries {
-		if age := max(now.Sub(one.queued), 0); age >= window/7*6 {
-			refused = append(refused, refusedLine{Code: "too_old", Message: fmt.Sprintf(tooOld, window/time.Second), Event: one.text})
-		} else {
-			fresh, attempt = append(fresh, one), min(attempt, window/14*13-age)
+		if one.isSettlement() {
+			t.claims.Delete(string(one.text))
 		}
 	}
-	rejected, err := t.post(fresh, now.Add(attempt))
-	if refusal := ofSomeEvent(err); refusal != nil && refusal.Code != "" && len(next.entries) == 1 { // a proxy's refusal has no code
-		rejected = []Rejected{{Code: refusal.Code, Detail: refusal.Detail}}
-	} else if err != nil {
-		return err
-	}
-	for _, one := range rejected {
-		refused = append(refused, refusedLine{Code: one.Code, Message: one.Detail, Event: fresh[one.Index].text})
-	}
-	t.refuse(refused)
 	return t.box.settle(next)
 }
 
-// post returns the events that the server has refused; all others are stored. It retries until the deadline.
-func (t *tracker) post(entries []entry, deadline time.Time) ([]Rejected, error) {
+// sendEntries returns the entries that the server has refused; all others are stored.
+func (t *tracker) sendEntries(entries []entry) (refused []refusedEntry, err error) {
+	var events, settlements []entry
+	// No attempt begins after 6/7 of the window, which is 30 of 35 days, or goes on after 13/14. The rest is for requests on their way.
+	window, now := t.server.window, time.Now().Round(0) // the wall clock also runs while a machine sleeps
+	left := window
+	for _, one := range entries {
+		age := max(now.Sub(one.queued), 0)
+		if age >= window/7*6 {
+			refused = append(refused, refusedEntry{one, "too_old", fmt.Sprintf(tooOld, window/time.Second), false})
+			continue
+		}
+		if left = min(left, window/14*13-age); one.isSettlement() {
+			settlements = append(settlements, one)
+		} else {
+			events = append(events, one)
+		}
+	}
+	ctx, cancel := context.WithDeadline(t.ctx, now.Add(left))
+	defer cancel()
+	if t.outbox != nil && t.server.id() != "" {
+		ctx = context.WithValue(ctx, clusterKey{}, t.server.id())
+	}
+	rejected, err := t.post(ctx, events)
+	if refusal := ofSomeEvent(err); refusal != nil && refusal.Code != "" && len(entries) == 1 { // a proxy's refusal has no code
+		rejected = []Rejected{{Code: refusal.Code, Detail: refusal.Detail}}
+	} else if err != nil {
+		return nil, err
+	}
+	for _, one := range rejected {
+		refused = append(refused, refusedEntry{events[one.Index], one.Code, one.Detail, one.Curable})
+	}
+	for _, one := range settlements {
+		err := t.settle(ctx, one)
+		refusal, isRefused := refusalOf(one, err)
+		if isRefused {
+			refused, err = append(refused, refusal), nil
+			if refusal.code == "not_allowed" {
+				_, err = t.client.call(t.ctx, http.MethodPost, "/v1/events", nil, encoded("[]"), nil)
+			}
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return refused, nil
+}
+
+func (t *tracker) settle(ctx context.Context, one entry) error {
+	document := struct {
+		Settlement
+		Time string `json:"time,omitempty"`
+	}{Settlement: queuedSettlement(one.text)}
+	if time.Since(one.queued) > lateTime {
+		document.Time = one.queued.UTC().Format(time.RFC3339Nano)
+	}
+	ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
+	defer cancel()
+	_, err := t.client.call(ctx, http.MethodPost, settlePath, nil, document, nil)
+	return err
+}
+
+// post returns the events that the server has refused; all others are stored. It retries for some seconds.
+func (t *tracker) post(ctx context.Context, entries []entry) ([]Rejected, error) {
 	if len(entries) == 0 {
 		return nil, nil
 	}
@@ -324,9 +490,13 @@ func (t *tracker) post(entries []entry, deadline time.Time) ([]Rejected, error) 
 	}
 	body[len(body)-1] = ']'
 	var answer struct{ Stored *int }
-	ctx, cancel := context.WithDeadline(t.ctx, deadline)
+	ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
 	defer cancel()
-	_, err := t.client.call(ctx, http.MethodPost, "/v1/events?whole="+wholeValues, nil, body, &answer)
+	path := "/v1/events?whole=" + wholeValues
+	if t.server.cluster != nil {
+		path += "&partial=true"
+	}
+	_, err := t.client.call(ctx, http.MethodPost, path, nil, body, &answer)
 	var refused *RejectedError
 	isOutside := func(one Rejected) bool { return one.Index < 0 || one.Index >= len(entries) }
 	switch {
@@ -338,21 +508,51 @@ func (t *tracker) post(entries []entry, deadline time.Time) ([]Rejected, error) 
 	return nil, err
 }
 
-func (t *tracker) refuse(lines []refusedLine) {
-	if len(lines) == 0 {
-		return
+// keep writes the curable refusals to kept files, and the others to refused.jsonl. It returns whether that has worked.
+func (t *tracker) keep(refused []refusedEntry, sending int64) bool {
+	if t.outbox == nil {
+		return false
 	}
-	if t.outbox != nil {
-		if err := t.outbox.keep(lines); err != nil {
-			t.options.onError(err) // a full disk must not keep the outbox from draining
+	var final []refusedLine
+	kept := map[string][]entry{}
+	for _, one := range refused {
+		if !one.isCurable {
+			final = append(final, refusedLine{Code: one.code, Message: one.detail, Event: one.text})
+		} else if !one.isSettlement() || len(queuedSettlement(one.text).Used) > 0 {
+			kept[one.code] = append(kept[one.code], one.entry)
 		}
 	}
-	for _, line := range lines {
-		t.options.onRefused(Refusal{Event: trackedEvent(line.Event), Code: line.Code, Detail: line.Message})
+	var err error
+	for cause, entries := range kept {
+		err = errors.Join(err, t.outbox.keep(cause, entries, sending))
+	}
+	if len(final) > 0 {
+		err = errors.Join(err, t.outbox.log(final))
+	}
+	if err != nil {
+		t.options.onError(err) // a full disk must not keep the outbox from draining
+	}
+	return err == nil
+}
+
+func (t *tracker) refuse(refused []refusedEntry, from batch) {
+	if len(refused) == 0 {
+		return
+	}
+	isWritten := t.keep(refused, from.segmentBytes)
+	for _, one := range refused {
+		refusal := Refusal{Code: one.code, Detail: one.detail, IsKept: isWritten && one.isCurable}
+		if one.isSettlement() {
+			settlement := queuedSettlement(one.text)
+			refusal.Settlement = &settlement
+		} else {
+			refusal.Event = trackedEvent(one.text)
+		}
+		t.options.onRefused(refusal)
 	}
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
-	t.refused += len(lines)
+	t.refused += len(refused)
 }
 
 // ofSomeEvent returns the server's refusal of a whole request if one event can have earned it, or else nil.
@@ -361,7 +561,7 @@ func ofSomeEvent(err error) *Error {
 	if !errors.As(err, &refusal) {
 		return nil
 	}
-	if slices.Contains([]int{http.StatusBadRequest, http.StatusForbidden, http.StatusRequestEntityTooLarge}, refusal.Status) {
+	if slices.Contains([]int{http.StatusBadRequest, http.StatusRequestEntityTooLarge}, refusal.Status) {
 		return refusal
 	}
 	return nil
