@@ -33,6 +33,7 @@ TOOLS = {
     "libs/core": ["compiler", "aarch64"],
     "services/node": ["systemd"],
     "tests/clients": ["node", "clients", "otel", "pythons", "aarch64"],
+    "tests/hosts": ["hosts"],
     "tests/integration": ["network"],
     "tests/screens": ["browser"],
     "tests/sim": ["compiler"],
