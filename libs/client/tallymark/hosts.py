@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
+import mmap
 import os
 import sys
 import threading
@@ -15,6 +17,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Protocol, TypeVar
 
 T = TypeVar("T")
+
+_MADV_WIPEONFORK: Final = 18  # of Linux; the module `mmap` doesn't name it
 
 
 # ---------------------------------------------------------------- threads
@@ -107,11 +111,37 @@ def new_loop() -> asyncio.AbstractEventLoop:
 # ---------------------------------------------------------------- forks
 
 
+class ForkMark(Protocol):
+    """Tells a process from its children, whoever forks them."""
+
+    def __getitem__(self, index: int, /) -> int:
+        """Return at index 0 whether this is the process that made the mark."""
+
+
+class _PidMark:
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+
+    def __getitem__(self, _: int, /) -> int:
+        return self._pid == os.getpid()
+
+
+def new_fork_mark() -> ForkMark:
+    """Return a mark of this process. On Linux it is memory that a child gets zeroed, because `getpid` would add an eighth to each `track`."""
+    if sys.platform == "linux":
+        page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
+        with contextlib.suppress(OSError):
+            page.madvise(_MADV_WIPEONFORK)
+            page[0] = 1
+            return page
+    return _PidMark()
+
+
 class _Process:
     """What this module knows of the running process."""
 
     def __init__(self) -> None:
-        self.pid = os.getpid()
+        self.is_own = new_fork_mark()
         self.in_child: list[Callable[[], None]] = []
         self.in_uwsgi_worker: dict[Callable[[], None], None] = {}
         self.at_exit: dict[object, Callable[[], None]] = {}
@@ -129,9 +159,9 @@ def after_fork(reset: Callable[[], None]) -> None:
 
 def notice_fork() -> None:
     """Call the functions of `after_fork` if the process is a child that Python wasn't told about, as under uWSGI."""
-    if _process.pid != os.getpid():
+    if not _process.is_own[0]:
         with _process.noticing:
-            if _process.pid != os.getpid():
+            if not _process.is_own[0]:
                 _enter_child()
 
 
@@ -139,7 +169,7 @@ def _enter_child() -> None:
     _process.at_exit = {}
     for reset in _process.in_child:
         reset()
-    _process.pid = os.getpid()
+    _process.is_own = new_fork_mark()
 
 
 def may_fork_in_c() -> bool:

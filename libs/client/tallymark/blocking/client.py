@@ -12,7 +12,6 @@ import datetime as dt
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from os import getpid
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
@@ -227,7 +226,7 @@ class Client(BlockingCalls):
     @like(AsyncClient.track)
     def track(self, event: Event) -> None:
         tracker = self._async._tracker
-        if tracker is None or tracker.pid != getpid() or self._rests:
+        if tracker is None or not tracker.is_own[0] or self._rests:
             self._on_thread(lambda: self._async.track(event))
         else:
             tracker.track(event)
@@ -254,7 +253,7 @@ class Client(BlockingCalls):
         client = self._async
         if local:
             takes = client._local_takes
-            if takes is None or takes.tracker.pid != getpid():
+            if takes is None or not takes.tracker.is_own[0]:
                 takes = self._start_local_takes()
             if (
                 id is None
@@ -271,7 +270,7 @@ class Client(BlockingCalls):
         takes = self._async._local_takes
         return (
             takes
-            if takes is not None and takes.tracker.pid == getpid()
+            if takes is not None and takes.tracker.is_own[0]
             else self._on_thread(self._async._start_local_takes)
         )
 

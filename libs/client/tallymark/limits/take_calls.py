@@ -7,7 +7,6 @@ import contextlib
 import datetime as dt
 from collections.abc import Mapping
 from functools import partial
-from os import getpid
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -96,7 +95,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
         """
         if local:
             takes = self._local_takes
-            if takes is None or takes.tracker.pid != getpid() or takes.tracker.loop.is_closed():
+            if takes is None or not takes.tracker.is_own[0] or takes.tracker.loop.is_closed():
                 takes = self._start_local_takes()
             if (
                 id is None

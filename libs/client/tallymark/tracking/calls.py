@@ -7,7 +7,6 @@ import inspect
 import os
 import threading
 from collections.abc import Callable
-from os import getpid
 from pathlib import Path
 from typing import Final
 
@@ -62,7 +61,7 @@ class AsyncTrackCalls(AsyncErrandCalls):
             UnavailableError: the client is closed.
         """
         tracker = self._tracker
-        if tracker is None or tracker.pid != getpid() or tracker.loop.is_closed():
+        if tracker is None or not tracker.is_own[0] or tracker.loop.is_closed():
             tracker = self._start_tracker()
         tracker.track(event)
 

@@ -88,7 +88,11 @@ class Outbox:
                 raise OutboxFullError(
                     f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self.folder}: the server is away or too slow; call track again later, or raise outbox_bytes"
                 )
-            segment.write(record)
+            if os.pwrite(segment.descriptor, record, segment.size) < len(
+                record
+            ):  # as `Segment.write`, without a call
+                segment.undo_write()
+            segment.size = size
         except OSError as error:
             raise OutboxFullError(f"the outbox {self.folder} can't be written: {error}") from error
 

@@ -8,7 +8,7 @@ import logging
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from tallymark.tracking import file_names, records
 from tallymark.tracking.queues import BATCH_EVENTS_MAX
@@ -71,9 +71,13 @@ class Segment:
         """Append records. Raises OSError."""
         # The next write overwrites one that has failed or was interrupted.
         if os.pwrite(self.descriptor, data, self.size) < len(data):
-            os.ftruncate(self.descriptor, self.size)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            self.undo_write()
         self.size += len(data)
+
+    def undo_write(self) -> NoReturn:
+        """Cut off a write for which the disk had too little room, and raise OSError."""
+        os.ftruncate(self.descriptor, self.size)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def relabel(self, label: str) -> None:
         """Give the file another label. The lock stays. Raises OSError."""

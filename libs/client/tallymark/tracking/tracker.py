@@ -13,7 +13,6 @@ import contextlib
 import contextvars
 import itertools
 import logging
-import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
@@ -99,6 +98,7 @@ class Tracker:
 
     Attributes:
         lock: guards `append`, and the client's shares.
+        is_own: tells whether the running process is the tracker's.
         appended: how many entries were queued.
         finished: how many of them, from the first on, are stored or refused.
         claims: by payload.
@@ -114,7 +114,7 @@ class Tracker:
         memory: MemoryQueue,
     ) -> None:
         self.lock = hosts.new_lock()
-        self.pid = os.getpid()
+        self.is_own = hosts.new_fork_mark()
         self.loop = loop
         self.appended = memory.count
         self.finished = 0
