@@ -114,6 +114,10 @@ TRACKING = {
         START, track(1), FLUSH, AWAY, track(5), step("route", to="staging"), FLUSH, told("another cluster"), track(2), FLUSH, total(2, of="staging"), CLOSE,
         step("start", at="production"), FLUSH, total(6),
     ],
+    "a client without contact keeps no file from other clients": [
+        START, track(1), FLUSH, AWAY, track(2), KILL, START, step("flush", seconds=0.3, gives=False), step("set_aside"),
+        step("start", at="production"), FLUSH, total(3),
+    ],
     "an operator gives files to another cluster": [
         AWAY, START, track(5), CLOSE, step("reassign", to="staging"), step("start", at="staging"), FLUSH, total(5, of="staging"),
     ],

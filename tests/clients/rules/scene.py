@@ -83,7 +83,7 @@ class Scene:
         self._route = Route()
         self._options = {"outbox": True, "outbox_bytes": 2**27, "key": "admin", "at": "route"}
         self._keys = {"admin": ADMIN}
-        self._process = None
+        self._process = self._aside = None
         self._is_mounted = False
         self._accepted = self._served = 0
         self._last_take = {}
@@ -104,6 +104,8 @@ class Scene:
                     assert loop.time() < deadline, f"step {number}: {action} {arguments} gives {found}"
                     await asyncio.sleep(0.05)
         finally:
+            await self.kill()
+            self._process = self._aside
             await self.kill()
             await self._route.lead_to(None)
             if self._is_mounted:
@@ -150,6 +152,10 @@ class Scene:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
             await process.communicate()
+
+    async def set_aside(self):
+        """Let the application run on, beside the next one."""
+        self._aside = self._process
 
     async def end(self):
         """Let the program end by itself, without `close`, and return its status."""

@@ -130,6 +130,7 @@ class Tracker:
         self._batches = Batches(client, options.wall_ns)
         self._addresses = [*map(file_names.address_label, addresses)]
         self._label = self._addresses[0]  # of the cluster that the client is connected to
+        self._has_contact = False
         self._strangers: set[str] = set()  # the labels of other clusters' files that are reported
         self._outbox: Outbox | None = None
         if options.outbox is not None:
@@ -191,6 +192,7 @@ class Tracker:
 
     def connected(self, cluster: str) -> None:
         """Learn which cluster answers, before anything is sent to it. An attempt for another cluster's files must not go on."""
+        self._has_contact = True
         if cluster and self._outbox is not None and file_names.cluster_label(cluster) != self._label:
             self._label = file_names.cluster_label(cluster)
             self.resume()
@@ -317,22 +319,23 @@ class Tracker:
 
     async def _send_orphan(self, outbox: Outbox, name: str, is_due: Callable[[Segment], bool]) -> bool:
         """Send and delete a file if it is an orphan for this cluster. Return whether the file is gone."""
+        label = file_names.label_in(name)
         with outbox.adopted(name) as orphan:
             if orphan is None:
                 return not (outbox.folder / name).exists()
             if not is_due(orphan):
                 return False
-            if orphan.size:
-                await self._batches.persist(lambda: self._client._topology(_TIDY_S * 10))
-                label = file_names.label_in(name)
-                if label is not None and label != self._label and label not in self._addresses:
-                    self._report_stranger(outbox, label)
-                    return False
-            while (payloads := orphan.read()) is not None:
-                await self._store(payloads)
-                orphan.finish()
-            orphan.remove()
-        return True
+            if not orphan.size or label is None or label == self._label or label in self._addresses:
+                while (payloads := orphan.read()) is not None:
+                    await self._store(payloads)
+                    orphan.finish()
+                orphan.remove()
+                return True
+        # The wait holds no lock, which would keep the file from its own cluster's clients. `connected` starts the poll again.
+        if not self._has_contact:
+            await self._batches.persist(lambda: self._client._topology(None))
+        self._report_stranger(outbox, label)
+        return False
 
     def _report_stranger(self, outbox: Outbox, label: str) -> None:
         if label not in self._strangers:
