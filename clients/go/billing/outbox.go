@@ -108,9 +108,12 @@ func isDiskFull(err error) bool {
 }
 
 // connected learns which cluster answers, before anything is sent to it. Segments that name another cluster stay for that one.
-func (o *outbox) connected(cluster string) error {
+func (o *outbox) connected(cluster string, isFirstOnly bool) error {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
+	if isFirstOnly && o.hasContact {
+		return nil
+	}
 	var err error
 	o.hasContact, o.needsContact = true, false
 	if earlier, label := o.label, clusterLabel(cluster); cluster != "" && label != earlier {
@@ -146,7 +149,7 @@ func (o *outbox) takeReports() []error {
 func (o *outbox) progress() progress {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
-	return progress{added: o.added, settled: o.settled, hasAdopted: len(o.adopted) > 0 || o.needsContact, needsContact: o.needsContact}
+	return progress{added: o.added, settled: o.settled, hasAdopted: len(o.adopted) > 0 || o.needsContact, needsContact: o.needsContact, hasContact: o.hasContact}
 }
 
 func (o *outbox) add(one entry) error {

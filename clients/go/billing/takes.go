@@ -66,6 +66,9 @@ func (c *Client) Hold(ctx context.Context, reservation Reservation, amount strin
 	}{reservation, amount, duration.Seconds()}
 	var held Held
 	_, err := c.send(ctx, newID(), http.MethodPost, "/v1/reservations", nil, document, &held)
+	if err == nil {
+		c.tracker.learnCluster(ctx)
+	}
 	return held, err
 }
 

@@ -42,6 +42,7 @@ type progress struct {
 	added, settled int64
 	hasAdopted     bool // whether events of dead clients wait
 	needsContact   bool // whether they wait for the server to tell its cluster
+	hasContact     bool // whether a server has told it
 }
 
 // batch is what one request sends.
@@ -132,7 +133,10 @@ func (t *tracker) attempt(one entry, call func() error) error {
 	}
 	err := call()
 	refused, isRefused := refusalOf(one, err)
+	// In an outbox the settlement may have to wait for a better key, which the sender finds out.
+	isRefused = isRefused && (refused.code != "not_allowed" || t.outbox == nil)
 	if own.isDone = err == nil || isRefused; isRefused {
+		t.learnCluster(t.ctx)
 		t.keep([]refusedEntry{refused}, 0)
 	}
 	return err
@@ -304,7 +308,7 @@ func (t *tracker) drain() {
 		}
 		isConnecting := err == nil && (now.needsContact || (t.server == nil && len(entries) > 0))
 		if isConnecting {
-			err = t.connect() // the batch may be for another cluster
+			err = t.follow() // the batch may be for another cluster
 		} else if err == nil && t.ctx.Err() == nil {
 			err = t.store(next, entries)
 		}
@@ -367,29 +371,49 @@ func (t *tracker) note(err error, isConnecting bool) {
 }
 
 // connect asks the server about itself. A key that may store no events fails here, which is no fault of the entries: they wait.
-func (t *tracker) connect() error {
+func (t *tracker) connect(ctx context.Context) (*server, error) {
 	var answer struct {
 		Stored  *int
 		Seconds *int64 `json:"dedup_window_seconds"`
 		Cluster *string
 	}
-	if _, err := t.client.call(t.ctx, http.MethodPost, "/v1/events", nil, encoded("[]"), &answer); err != nil {
-		return err
+	if _, err := t.client.call(ctx, http.MethodPost, "/v1/events", nil, encoded("[]"), &answer); err != nil {
+		return nil, err
 	}
 	if answer.Stored == nil {
-		return errForeign
+		return nil, errForeign
 	}
 	found := &server{window: windowDefault, cluster: answer.Cluster}
 	if answer.Seconds != nil {
 		found.window = time.Duration(*answer.Seconds) * time.Second
 	}
-	if t.outbox != nil {
-		if err := t.outbox.connected(found.id()); err != nil {
-			return err
+	return found, nil
+}
+
+// follow has the outbox follow the cluster that answers. Only the sender calls it, because the outbox may give its segments up.
+func (t *tracker) follow() error {
+	found, err := t.connect(t.ctx)
+	if err == nil && t.outbox != nil {
+		err = t.outbox.connected(found.id(), false)
+	}
+	if err == nil {
+		t.server = found
+	}
+	return err
+}
+
+// learnCluster lets an outbox's files name their cluster, once the server has answered another call. The sender reports failures.
+func (t *tracker) learnCluster(ctx context.Context) {
+	if t.outbox == nil || t.outbox.progress().hasContact {
+		return
+	}
+	if found, err := t.connect(ctx); err == nil {
+		t.closing.RLock()
+		defer t.closing.RUnlock()
+		if !t.isClosed {
+			_ = t.outbox.connected(found.id(), true)
 		}
 	}
-	t.server = found
-	return nil
 }
 
 // id returns the id of the server's cluster; empty if it hasn't told any.

@@ -91,7 +91,7 @@ export class Client {
     const box = outbox === undefined ? new MemoryBox(pendingBytesMax) : new Outbox(outbox, { bytesMax: outboxBytes ?? OUTBOX_BYTES, addresses: this.#requests.addresses, onError: report });
     this.#tracker = new Tracker(this.#requests, box, { lingerMs, onError: report, onRefused: guarded(onRefused ?? ((refusal) => report(refusalError(refusal))), report) });
     this.#localTakes = new LocalTakes(this.#requests, this.#tracker, report);
-    this.#takes = new Takes(this.#localTakes, this.#tracker, (document, ms) => this.#postWithId("/v1/take", document, ms), report);
+    this.#takes = new Takes(this.#localTakes, this.#tracker, (document, ms) => this.#postWithId("/v1/take", document, ms).then((taken) => (this.#tracker.learnCluster(), taken)), report);
     this.#report = report;
     this.#timeoutMs = timeoutMs;
     this.#recordTimeoutMs = recordTimeoutMs;
@@ -225,6 +225,7 @@ export class Client {
   async hold(account, feature, amount, options = {}) {
     const id = options.id ?? newId();
     const { allowed, left, expiresAt, cap, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) });
+    await this.#tracker.learnCluster();
     if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, retryAfter });
     return { id, left, expiresAt };
   }

@@ -1,22 +1,17 @@
 // The requests that the errands of a queue stand for.
 
 import { timeText } from "./entries.js";
-import { pause } from "./requests.js";
 
 const LATE_MS = 2_000; // after which a settlement brings its own time, because an outage may span the end of a month. A file has whole seconds
-const ARRIVAL_MS = 2_000; // in which a server that is back stores a take that it had received
 
 /** Makes one attempt at each errand, by `send(method, path, document)`. Returns for each its error, or undefined. */
-export async function attemptErrands(entries, send, signal) {
+export async function attemptErrands(entries, send) {
   let features;
-  let arrival;
   const attempt = async ({ text, queuedMs }) => {
-    const { type, is_unanswered: isUnanswered, ...document } = JSON.parse(text);
+    const { type, ...document } = JSON.parse(text);
     if (type === "settlement") {
       await send("POST", "/v1/reservations/settle", Date.now() - queuedMs > LATE_MS ? { time: timeText(queuedMs), ...document } : document);
     } else if (type === "refund") {
-      if ((await send("POST", "/v1/take/refund", document)).found || !isUnanswered) return;
-      await (arrival ??= pause(ARRIVAL_MS, signal));
       await send("POST", "/v1/take/refund", document);
     } else if (type === "share") {
       const feature = (await (features ??= send("GET", "/v1/features"))).features.find(({ draws }) => draws.some(({ metric }) => metric === document.metric));

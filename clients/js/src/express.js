@@ -38,8 +38,8 @@ function preflight({ headers }, response, next) {
   next();
 }
 
-/** Calls `conclude` once: with the status before it is sent, or with 200 if the reader hangs up before. */
-function onStatus(response, conclude, onError) {
+/** Returns a function that calls `conclude` with its first status. If the reader hangs up before, that status is 200. */
+function concluding(connection, conclude, onError) {
   let isOpen = true;
   const once = (status) => {
     const wasOpen = isOpen;
@@ -53,13 +53,31 @@ function onStatus(response, conclude, onError) {
       onError(error);
     }
   };
-  const { writeHead } = response;
+  if (connection.destroyed) hangUp();
+  else connection.once("close", hangUp);
+  return once;
+}
+
+/** Passes a response's status to `conclude` before it is sent. */
+function onStatus(response, conclude, onError) {
+  const [once, { writeHead }] = [concluding(response, conclude, onError), response];
   response.writeHead = (status, ...more) => {
     once(status);
     return writeHead.call(response, status, ...more);
   };
-  if (response.destroyed) hangUp();
-  else response.once("close", hangUp);
+}
+
+/** Does the same for a handshake, whose status line the application writes to the socket itself. */
+function onHandshakeStatus(socket, conclude, onError) {
+  const once = concluding(socket, conclude, onError);
+  for (const name of ["write", "end"]) {
+    const original = socket[name];
+    socket[name] = (...given) => {
+      for (const wrapped of ["write", "end"]) delete socket[wrapped];
+      once(Number(/^HTTP\/1\.\d (\d{3})/.exec(String(given[0]))?.[1] ?? 101));
+      return original.apply(socket, given);
+    };
+  }
 }
 
 export function metering(client, { account: accountOf, take, track, timeoutMs = 250, otherwise = true, refundErrors = false, websockets = false, ...others } = {}) {
@@ -107,7 +125,8 @@ export function metering(client, { account: accountOf, take, track, timeoutMs = 
         const account = await meteredAccount(request);
         const { refusal, conclude } = account === null ? {} : await admit(account);
         if (refusal) return refuse(refusal);
-        conclude?.(101);
+        if (conclude && refundErrors) onHandshakeStatus(socket, conclude, (error) => client[REPORT](error));
+        else conclude?.(101);
       } catch (error) {
         client[REPORT](error);
         return refuse({ status: SERVER_ERROR, headers: {}, body: "" });

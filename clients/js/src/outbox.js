@@ -82,6 +82,10 @@ export class Outbox {
     return this.#adopted.length > 0 || this.#needsContact;
   }
 
+  get hasContact() {
+    return this.#hasContact;
+  }
+
   get needsContact() {
     return this.#needsContact;
   }

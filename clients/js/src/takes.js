@@ -38,7 +38,7 @@ export class Takes {
       return await this.#localTakes.askBesideShares(account, metric, async () => (refusal = await this.#post(document, timeoutMs)), timeoutMs);
     } catch (error) {
       if (otherwise === undefined || !(error instanceof UnavailableError)) throw error;
-      const withdraw = () => refundable && !error.isUnsent && this.#tracker.leave(errandText("refund", { account, metric, secret: refundable.secret, isUnanswered: true }));
+      const withdraw = () => refundable && !error.isUnsent && this.#tracker.leave(errandText("refund", { account, metric, secret: refundable.secret }));
       if (refusal || !otherwise) {
         withdraw();
         return refusal ?? unanswered(false);

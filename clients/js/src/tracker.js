@@ -40,6 +40,7 @@ export class Tracker {
   #waiters = new Set(); // each has `isDone` and `end`
   #waking; // ends the pause or the attempt that is under way
   #ticker;
+  #learning; // the attempt of `learnCluster`
   #failure; // of the last attempt
   #server; // its `windowMs` for which it remembers ids, and its `cluster`; undefined until it has told, and after a refusal or a timeout
   #claims = new Map(); // by an entry's text, the promise of whether its caller's attempt has dealt with it
@@ -82,6 +83,11 @@ export class Tracker {
     return this.#box.added;
   }
 
+  /** Lets an outbox's files name their cluster, once the server has answered another call. It makes one attempt, and throws nothing. */
+  async learnCluster() {
+    if (this.#box.hasContact === false && !this.#isClosed) await (this.#learning ??= this.#connect().catch(() => {}).finally(() => (this.#learning = undefined)));
+  }
+
   /** Queues an errand that only tidies up, if there is room. It doesn't keep the process alive. */
   leave(text) {
     if (this.#tryAppend({ text, queuedMs: Date.now() }) && !this.#isSending) this.#send();
@@ -111,10 +117,12 @@ export class Tracker {
       conclude(true);
       return answer;
     } catch (error) {
-      const refusal = refusalOf(error);
+      // In an outbox the errand may have to wait for a better key, which the sender finds out.
+      const refusal = error.status === 403 && this.isDurable ? undefined : refusalOf(error);
+      if (refusal) await this.learnCluster();
       if (refusal && !this.#isClosed) this.#keep([{ ...refusal, entry }], {});
       conclude(refusal !== undefined);
-      throw Object.assign(error, !refusal && { isQueued: true });
+      throw Object.assign(error, error instanceof UnavailableError && { isQueued: true });
     } finally {
       if (!this.#isSending && !this.#isClosed) this.#send(true);
     }
@@ -268,7 +276,7 @@ export class Tracker {
     for (const errands = fresh.filter(isErrand); errands.length && !this.#isClosed;) {
       const [some, signal] = [errands.splice(0, ERRANDS_AT_ONCE), this.#signal()];
       const send = (method, path, document) => this.#requests.attempt(method, path, { body: JSON.stringify(document), headers, timeoutMs: timeoutMs(), signal });
-      const errors = await attemptErrands(some, send, signal);
+      const errors = await attemptErrands(some, send);
       for (const [place, error] of errors.entries()) {
         if (error && !refusalOf(error)) throw error;
         if (error?.status === 403) await this.#requests.probe();

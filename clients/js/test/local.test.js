@@ -160,7 +160,7 @@ test("a refusal holds if the server is silent once the shares are back", async (
 async function application(context, client, options) {
   const server = createServer((request, response) => middleware(request, response, () => response.writeHead(Number(request.url.slice(1)), { "Content-Length": 6, Allow: "GET" }).end("secret")));
   const middleware = metering(client, { account, timeoutMs: 30_000, ...options, websockets: options.websockets ? server : false });
-  server.on("upgrade", (request, socket) => socket.end("HTTP/1.1 101 \r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"));
+  server.on("upgrade", (request, socket) => socket.end(request.url === "/500" ? "HTTP/1.1 500 \r\n\r\n" : "HTTP/1.1 101 \r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"));
   context.after(() => server.close().closeAllConnections());
   await once(server.listen(0, "127.0.0.1"), "listening");
   return (status, { body, ...more } = {}) => new Promise((done, fail) => {
@@ -194,8 +194,9 @@ test("errors are refunded on request, with a key that may only take", async (con
 test("a handshake is a request on request", async (context) => {
   for (const [websockets, statuses, total] of [[false, [101, 101], "0"], [true, [101, 429], "1"]]) {
     const [take, { client }] = [await limited(1), watched()];
-    const ask = await application(context, client, { take, websockets });
-    const shake = async () => (await ask(200, { headers: { connection: "Upgrade", upgrade: "websocket" } }))[0];
+    const ask = await application(context, client, { take, websockets, refundErrors: true });
+    const shake = async (status = 200) => (await ask(status, { headers: { connection: "Upgrade", upgrade: "websocket" } }))[0];
+    assert.deepEqual([await shake(500), await client.flush()], [500, true]);
     assert.deepEqual([[await shake(), await shake()], await client.close(), await totalOf("a", take)], [statuses, true, total]);
   }
   assert.throws(() => metering(admin, { account, take: "m", websockets: true }), /http\.Server/);

@@ -123,8 +123,14 @@ class MeteringMiddleware:
             charge.conclude(message.get("status", _OK))
             await send(message)
 
+        async def notice_hang_up() -> Message:
+            message = await receive()
+            if message["type"] == "http.disconnect":  # the error that follows is no fault of the application
+                charge.conclude(_OK)
+            return message
+
         try:
-            await self._app(scope, receive, conclude_first)
+            await self._app(scope, notice_hang_up, conclude_first)
         except Exception:
             charge.conclude(SERVER_ERROR)
             raise

@@ -34,6 +34,7 @@ from tallymark_ingest.operations.early_backfills import answer_early, is_of_earl
 from tallymark_ingest.operations.runner import Runner
 from tallymark_ingest.passed_changes import entry_for
 from tallymark_ingest.plan_admin import PlanAdmin
+from tallymark_ingest.refunds import refund
 from tallymark_ingest.share_calls import ShareCalls
 from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.subscription_calls import SubscriptionCalls
@@ -280,10 +281,9 @@ class GatewayCalls:
                 await self.moved_credits.follow(call.event.account_id)
             return voided
         if isinstance(call, TakeRefund):
-            refunded = await self._single_changes.refund(call)
-            if refunded is not None and refunded.is_new:
-                await self.moved_credits.follow(call.account_id)
-            return TakeRefunded(is_found=refunded is not None)
+            is_found = await refund(call, self._single_changes, self.runner.connected)
+            await self.moved_credits.follow(call.account_id)
+            return TakeRefunded(is_found)
         if isinstance(call, IngestCheck):
             if len(call.subjects) > limits.REQUEST_EVENTS_MAX:
                 raise InvalidRequestError(

@@ -1,4 +1,4 @@
-"""Forwards a void, an amendment, a refund or a level to its account's leader, which makes the change in one step."""
+"""Forwards a void, an amendment or a level to its account's leader, which makes the change in one step."""
 
 from __future__ import annotations
 
@@ -16,21 +16,18 @@ from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     EventFind,
-    EventName,
     EventVoid,
     LevelResult,
     LevelSet,
     StoreLevel,
     StoreVoid,
-    TakeRefund,
     VoidResult,
     VoidsOpen,
 )
 from tallymark_protocol.metric_kinds import is_internal
-from tallymark_protocol.rules import refunds
 from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_protocol.rules.corrections import check_reason
-from tallymark_protocol.values.identifiers import check_account_id, encode_event_id, partition_of
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.server.audited_changes import Actor, new_name
 from tallymark_runtime.system.clock import Clock
 
@@ -84,19 +81,15 @@ class SingleChanges:
         found = await self._carry_out(asked)
         return found if actor.is_operation else covered_result(found, actor.grants.metrics)
 
-    async def refund(self, call: TakeRefund) -> VoidResult | None:
-        """Void the take that a secret stands for; return None if there is none. A refund is usage, so the audit log has no entry of it."""
-        account, code = check_account_id(call.account_id), call.metric_code
+    async def void_unaudited(self, call: EventVoid) -> VoidResult | None:
+        """Void an event without an entry in the audit log; return None if there is no such event. The result may name recounts."""
+        account, code = call.event.account_id, call.event.metric_code
         check_metric_code(code)
         _check_changeable(code)
-        event = EventName(account, code, [encode_event_id(refunds.refundable_id(call.secret))])
-        partition, seconds = (
-            partition_of(account, self._partition_count),
-            await self._loads.second_metrics(code),
-        )
+        partition = partition_of(check_account_id(account), self._partition_count)
         try:
             return await self._carry_out(
-                StoreVoid(partition, EventVoid(event, reason=refunds.REASON), [*seconds])
+                StoreVoid(partition, call, [*await self._loads.second_metrics(code)])
             )
         except NotFoundError as error:
             if error.code == ErrorCode.UNKNOWN_METRIC:

@@ -4,6 +4,7 @@ import asyncio
 import datetime as dt
 import itertools
 import socket
+import time
 import warnings
 from contextlib import closing
 
@@ -11,9 +12,10 @@ import flask
 import pytest
 from fastapi import FastAPI, Response, WebSocket
 from fastapi.middleware.cors import CORSMiddleware
-from starlette.requests import HTTPConnection
+from starlette.requests import ClientDisconnect, HTTPConnection, Request
 
 from tallymark import (
+    AggType,
     Allowance,
     AsyncClient,
     Cap,
@@ -195,6 +197,44 @@ async def test_a_refund_reaches_only_the_take_of_its_secret(client, server, key)
             await found._refund(client.account_number(account), "calls", "mine")
 
 
+async def test_a_take_that_arrives_after_its_refund_does_not_count(client, server, key):
+    """A slow request brings it, or a resend of kept events."""
+    account = next(_names)
+    async with AsyncClient(server, key=key) as found:
+        assert not await found._refund(account, "calls", "early")
+        for timestamp in (None, time.time_ns()):
+            await found.ingest(Event(account, "calls", timestamp=timestamp, id=refundable_id("early")))
+    assert (counts(client, account), client.entitlement(account, "api").used) == ([0] * 3, 0)
+
+
+async def test_a_refund_reaches_metrics_that_cannot_subtract(client, server, key):
+    client.metrics.create(MetricSchema(code="size", agg_type=AggType.SUM))
+    client.metrics.create(
+        MetricSchema(code="largest", agg_type=AggType.MAX, source=EventSource(metric="size"))
+    )
+    client.ingest([Event("sizes", "size", 10), Event("sizes", "size", 500, id=refundable_id("large"))])
+    async with AsyncClient(server, key=key) as found:
+        assert await found._refund("sizes", "size", "large")
+    assert [client.query("sizes", code, ALL_TIME).total for code in ("size", "largest")] == [10, 10]
+
+
+async def test_a_reader_that_hangs_up_during_its_upload_pays(client, server):
+    async def app(scope, receive, send):
+        await Request(scope, receive).body()
+
+    async def receive():
+        return {"type": "http.disconnect"}
+
+    account = next(_names)
+    async with AsyncClient(server) as found:
+        metered = MeteringMiddleware(
+            app, found, account=lambda _: account, take="calls", track="bytes", timeout=30, refund_errors=True
+        )
+        with pytest.raises(ClientDisconnect):
+            await metered({"type": "http", "method": "POST"}, receive, None)
+    assert counts(client, account) == [1] * 3
+
+
 @pytest.mark.parametrize("websockets", [False, True])
 def test_a_handshake_is_a_request_on_request(client, server, websockets):
     account = next(_names)
@@ -251,13 +291,15 @@ def test_each_middleware_names_its_client(server):
 
 
 def test_a_refusal_says_when_another_allowance_starts(client):
-    """None of these grants resets. A grant that only expires cures nothing."""
+    """A grant that only expires cures nothing."""
     client.metrics.create(MetricSchema(code="exports"))
     client.features.create(Feature("exporting", [Draw("exports")]))
     soon = dt.datetime.fromtimestamp(int(client.entitlement(1, "api").as_of.timestamp()) + 3_600, dt.UTC)
     client.grant("expires", "exporting", 0, expires_at=soon)
     client.grant("starts", "exporting", 5, starts_at=soon)
     assert [client.take(account, "exports").retry_at for account in ("expires", "starts")] == [None, soon]
+    client.grant("starts", "exporting", 0, every="year")
+    assert client.take("starts", "exports").retry_at == soon
     client.plans.create(Plan("free", {"exporting": Allowance(1)}, default=True))
     client.plans.create(Plan("pro", {"exporting": Allowance(0)}))
     client.subscribe("trial", "pro", trial_ends_at=soon)

@@ -133,7 +133,23 @@ TRACKING = {
         START, step("hold"), AWAY, step("settle", metric="later", gives="unavailable"), BACK, FLUSH, step("refusals", gives=[("unknown_metric", True)]),
         step("create_later"), step("resend", gives=(0, 1)), total(30, "later"), step("balance", gives=(0, 0)),
     ],
-    "a refusal that a settlement's caller gets is told once": [START, step("hold"), step("settle", metric="later", gives="refused"), FLUSH, QUIET],
+    "a refusal that a settlement's caller gets is told once, and kept": [
+        START, step("settle", metric="later", gives="refused"), FLUSH, QUIET, step("create_later"), step("resend", gives=(0, 1)), total(30, "later"),
+    ],
+    "a settlement stays for the cluster of its reservation": [
+        START, step("hold"), AWAY, step("settle", gives="unavailable"), KILL, step("route", to="staging"), START, FLUSH, total(0, "calls", of="staging"),
+        CLOSE, BACK, START, FLUSH, step("balance", gives=(30, 0)),
+    ],
+    **{
+        f"a settlement waits for a better key than a {key} one": [
+            step("start", key=key), step("settle", gives="refused"), CLOSE, step("start", key="admin"), FLUSH, step("balance", gives=(30, 0)),
+        ]
+        for key in ("reading", "wrong")
+    },
+    "two resends don't run at once": [START, track(3, "later"), FLUSH, step("resend_beside_another", gives=True), step("create_later"), step("resend", gives=(0, 3))],
+    "a resend deletes the events of an erased account": [
+        START, track(1), track(3, "later"), FLUSH, CLOSE, step("erase"), step("create_later"), step("resend", gives=(1, 0)), EMPTY,
+    ],
 }  # fmt: skip
 
 # Go has no local takes.
@@ -163,6 +179,10 @@ TAKING = {
     "an unanswered take counts once": [
         START, step("take", count=1, local=False, gives=1), step("route", to="production", is_deaf=True),
         step("take", count=1, local=False, otherwise=True, gives=1), total(2, "calls"), BACK, FLUSH, total(2, "calls"), QUIET,
+    ],
+    "an unanswered take that is voided doesn't come back": [
+        START, step("take", count=1, local=False, gives=1), step("route", to="production", is_deaf=True, ends_with_answer=True),
+        step("take", count=1, local=False, otherwise=True, gives=1), total(2, "calls"), KILL, step("void_last"), BACK, START, FLUSH, total(1, "calls"), QUIET,
     ],
     "an unanswered take that was refused doesn't count, also after a kill": [
         START, step("take", count=1, local=False, gives=1), step("route", to="production", is_deaf=True, ends_with_answer=True),

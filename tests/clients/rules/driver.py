@@ -23,6 +23,8 @@ client = Client(
 )
 Gateways._addresses = lambda self: self._given  # the advertised addresses would lead round the case's route
 block = contextlib.ExitStack()
+with contextlib.suppress(TallymarkError):
+    client.flush(timeout=0)  # from here on it connects by itself, as the other clients do
 
 
 def track(count, account, metric, value, id):  # noqa: A002

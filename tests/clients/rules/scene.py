@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from tallymark import AggType, MetricSchema
+from tallymark.tracking import resending
 from tallymark_protocol.periods.boundaries import ALL_TIME
 
 from ..conftest import ADMIN
@@ -232,6 +233,12 @@ class Scene:
     async def revoke(self):
         await self._admin.keys.revoke("narrow")
 
+    async def erase(self):
+        await self._admin.accounts.erase("acme")
+
+    async def void_last(self):
+        await self._admin.void("acme", "calls", id=(await self._events())[-1].id)
+
     async def create_later(self):
         await self._admin.metrics.create(MetricSchema(code="later", agg_type=AggType.SUM, decimals=2))
 
@@ -279,6 +286,20 @@ class Scene:
     async def resend(self):
         status, found = await self._command("resend", self._outbox)
         return status, found["stored"]
+
+    async def resend_beside_another(self):
+        """Return whether the command leaves the kept files alone."""
+        before = [*self._outbox.glob("refused-*")]
+        with resending._alone_in(self._outbox):
+            status, _ = await _run(
+                COMMAND,
+                "outbox",
+                "resend",
+                self._outbox,
+                TALLYMARK_SERVER=self._clusters["production"][0].address,
+                TALLYMARK_KEY=ADMIN,
+            )
+        return status == 1 and [*self._outbox.glob("refused-*")] == before
 
     async def reassign(self, to):
         _, (row,) = await self._command("show", self._outbox)

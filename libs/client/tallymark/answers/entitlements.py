@@ -62,7 +62,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
     left: int | None  # the amount remaining after the event; None if unlimited or unknown
-    # When the next recurring grant resets, or else for a refusal when another allowance starts; None if neither happens.
+    # When the next recurring grant resets, or for a refusal when another allowance starts before that; None if neither happens.
     resets_at: dt.datetime | None
     reason: Reason | None  # why the event was refused; None if it was not
     message: str = ""  # the reason as readable text

@@ -46,7 +46,7 @@ from tallymark.tracking.entries import (
 from tallymark.tracking.refusals import is_refusal
 from tallymark.tracking.tracker import Tracker
 from tallymark_protocol.definitions.features import end_event, reserve_event, settlement_event
-from tallymark_protocol.errors import InvalidRequestError, TallymarkError
+from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, TallymarkError
 from tallymark_protocol.messages import TakeWithdraw, Withdrawn
 from tallymark_protocol.model import EventId
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
@@ -300,12 +300,14 @@ class AsyncReservationCalls(AsyncTakeCalls):
             await self._run_errand(errand, timeout)
             is_done = True
         except TallymarkError as error:
-            is_done = is_refusal(error) and not is_quiet
+            is_told = is_refusal(error) and not is_quiet
+            # In an outbox the errand may have to wait for a better key, which the sender finds out.
+            is_done = is_told and not (isinstance(error, NotAllowedError) and self._track_options.outbox)
             if is_done:
                 tracker.keep(errand, error)
             elif isinstance(error, IngestError):
                 error.receipt.leave_open()
-            if is_done or not is_safe:
+            if is_told or not is_safe:
                 raise
         finally:
             outcome.set_result(is_done)

@@ -1,4 +1,4 @@
-"""Sends the kept entries of an outbox again, for `tallymark outbox resend`. It deletes only the lines whose entries are stored."""
+"""Sends the kept entries of an outbox again, for `tallymark outbox resend`. It deletes only stored entries, and those of erased accounts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -45,8 +45,29 @@ async def resend(client: AsyncTrackCalls, folder: Path, read: Reader) -> Resent:
 
     Raises:
         TallymarkError: the server is away, or the key may store nothing. No entry is lost.
-        OSError: the folder can't be used.
+        OSError: the folder can't be used, or another resend is running on it.
     """
+    with _alone_in(folder):
+        return await _resend(client, folder, read)
+
+
+@contextlib.contextmanager
+def _alone_in(folder: Path) -> Iterator[None]:
+    """Lock a folder against other resends: each would write the lines that stay again."""
+    import fcntl
+
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise OSError("another resend is running on it") from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+async def _resend(client: AsyncTrackCalls, folder: Path, read: Reader) -> Resent:
     labels, kept, of_others = await labels_of(client), Counter[tuple[str, str]](), Counter[str]()
     batches, stored = Batches(client, client._track_options.wall_ns, gives_up=True), 0
     for with_refunds in (False, True):  # a refund follows its take, whichever file has that
@@ -84,7 +105,10 @@ class _ClaimedFile:
         return self._folder / f"{began}-{os.urandom(8).hex()}.{cause}.{self._language}.{self._label}.jsonl"
 
     def _keep(self, line: bytes, cause: str, message: str) -> None:
-        self._rest[cause].append(line)
+        if cause == "account_erased":
+            message += ", so its events are deleted"
+        else:
+            self._rest[cause].append(line)
         self._kept[cause, message] += 1
 
     async def send(self, batches: Batches, read: Reader, *, with_refunds: bool) -> int:

@@ -51,7 +51,7 @@ class TakeRefund(Message, frozen=True, tag="take_refund"):
 class TakeRefunded(Message, frozen=True):
     """The answer to TakeRefund."""
 
-    is_found: bool  # whether there is such a take, which no longer counts
+    is_found: bool  # whether the take was stored. If not, it won't count later either
 
 
 class StoreVoid(Message, frozen=True, tag="store_void"):

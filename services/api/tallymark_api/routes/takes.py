@@ -113,7 +113,7 @@ class Refund(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 class RefundAnswer(msgspec.Struct, frozen=True):
     """The take doesn't count."""
 
-    found: Annotated[bool, Meta(description="Whether such a take was stored.")]
+    found: Annotated[bool, Meta(description="Whether the take was stored, or refunded before.")]
 
 
 async def take(context: ApiContext, call: Call) -> Answer:
@@ -262,7 +262,7 @@ ROUTES = [
         body=Refund,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="Voids one event, whose id its client has made of a secret. A retry changes nothing more.",
+        description="Voids one event, whose id its client has made of a secret. If the event arrives later, it doesn't count either.",
     ),
     Route(
         "POST",

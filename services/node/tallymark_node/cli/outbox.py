@@ -85,7 +85,7 @@ async def resend(options: Options, folder: Path) -> None:
     else:
         output.line(f"stored: {found.stored:,} events")
         for (_, message), count in found.kept.most_common():
-            output.line(f"still refused: {count:,} events: {output.printable(message)}")
+            output.line(f"refused again: {count:,} events: {output.printable(message)}")
         for label, count in found.of_others.items():
             output.line(
                 f"not sent: {count:,} events for {label}; `tallymark outbox reassign` gives them to this cluster"

@@ -9,7 +9,8 @@ therefore also records that the first event was voided. That id is remembered eq
 the same path.
 
 An identical event with an explicit time is a late duplicate of the voided event, not new usage. An identical event without a time
-could be either, and counts as new usage. A retried chunk never counts again.
+could be either, and counts as new usage. A retried chunk never counts again. Nor does an id that a client has made for one take:
+its second event is that take again, from the client's queue or from a slow request.
 """
 
 from __future__ import annotations
@@ -26,11 +27,18 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.chunks.layout import TIME_ABSENT
 from tallymark_protocol.chunks.payload import metric_codes, payload_of_chunk
-from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, read_whole, sent_times
+from tallymark_protocol.chunks.single_events import (
+    account_numbers,
+    metric_numbers,
+    read_event,
+    read_whole,
+    sent_times,
+)
 from tallymark_protocol.definitions.voids import id_of_amended, id_of_next
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.model import Event
+from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.judge import chunk_words, counts_of, ids_of
@@ -42,6 +50,7 @@ from tallymark_store.wal import PartitionIndex
 
 _DUPLICATE: Final = int(Reason.DUPLICATE)
 _CONFLICT: Final = int(Reason.CONFLICT)
+_TAKE_ID: Final = encode_event_id(TAKE_ID_PREFIX)
 
 
 class NewUsage(NamedTuple):
@@ -112,7 +121,7 @@ def new_usage(
                 is_new = voided.counts_for_nothing(account, uid, int(uids[at]), original, end)
             else:
                 is_new = 0 <= ids.offset_of(account, uid, encode_event_id(event_id)) < end
-            if is_new:
+            if is_new and not read_event(payload, columns, row).id.startswith(_TAKE_ID):
                 events.append(read_whole(payload, columns, row, codes[int(metrics[row])], event_id))
                 kept.append((int(places[at]), row))
         found += _usage_of(chunks[number], number, events, kept, is_shared=outcome.is_shared)

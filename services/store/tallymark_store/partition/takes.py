@@ -268,10 +268,10 @@ def _judge_takes(
             _has_room(standing, used + reserved, cost),
             None,
         )
-        if not has_room and (is_new or verdict == _REPEAT) and standing.resets_ns >= TIME_END_NS:
+        if not has_room and (is_new or verdict == _REPEAT):
             if (account, place) not in renewals:
                 renewals[account, place] = ledger.renewal(account, place, append_ns)
-            standing = standing._replace(resets_ns=renewals[account, place])
+            standing = standing._replace(resets_ns=min(standing.resets_ns, renewals[account, place]))
         # The answer to a repeated chunk names the cap too, in case that its event was refused.
         if by_caps is not None and place in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(
