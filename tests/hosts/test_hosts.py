@@ -39,6 +39,7 @@ HOSTS = {
     "gunicorn with gevent, Django": GUNICORN + "--worker-class gevent django_app:wsgi",
     "gunicorn with gevent and preload, Django": GUNICORN + "--worker-class gevent --preload patched_app:wsgi",
     "uWSGI, Flask": UWSGI + "--master --max-requests 60 --min-worker-lifetime 0",
+    "uWSGI without a master, Flask": UWSGI + "--processes 8",  # no worker is replaced
     "Celery's prefork": "python {apps}/celery_app.py {port}",
     "Express": "env EXPRESS={express} node {apps}/node_app.mjs {port}",
 }

@@ -77,6 +77,7 @@ export class Client {
   #timeoutMs;
   #recordTimeoutMs;
   #onError;
+  #blocks = new Set(); // for each running block of `reserve`, a function that ends it and returns its settlement
   #isClosed = false;
   #hasFailed = false; // whether a recorded event has failed since the last flush
 
@@ -155,6 +156,14 @@ export class Client {
     checkNone(others);
     checkNumbers({ timeoutMs });
     this.#isClosed = true;
+    for (const end of this.#blocks) {
+      try {
+        this.#tracker.add(errandText("settlement", end()));
+      } catch (error) {
+        this.#hasFailed = true;
+        this.#report(error);
+      }
+    }
     const [isStored] = await Promise.all([this.flush({ timeoutMs }), this.#localTakes.close(timeoutMs)]);
     this.#takes.close();
     this.#tracker.close();
@@ -249,12 +258,15 @@ export class Client {
       throw error;
     });
     const used = new Map();
-    let isOver = false;
+    const settlementOf = (id, amounts) => ({ account, feature, id, used: Object.fromEntries(amounts), properties });
+    const end = () => this.#blocks.delete(end) && settlementOf(held.id, used);
     const use = (amounts) => {
-      if (isOver) throw invalid("the reservation is settled: store later usage by ingest");
       if (!isObject(amounts)) throw invalid("use takes amounts by metric, such as { tokens: 812 }");
-      for (const [metric, one] of entriesOf(amounts)) used.set(metric, sumOf(used.get(metric) ?? 0, one));
+      const sums = this.#blocks.has(end) ? used : new Map();
+      for (const [metric, one] of entriesOf(amounts)) sums.set(metric, sumOf(sums.get(metric) ?? 0, one));
+      if (sums !== used && sums.size) this.#tracker.add(errandText("settlement", settlementOf(newId(), sums))); // usage after the block counts too
     };
+    this.#blocks.add(end);
     let cause;
     try {
       return await work({ ...held, use });
@@ -262,12 +274,10 @@ export class Client {
       cause = error;
       throw error;
     } finally {
-      isOver = true;
-      const usage = Object.fromEntries(used);
+      const [settlement, { isDurable }] = [end(), this.#tracker];
       // The error has the arguments for another call of `settle`, and the work's own error as its cause.
-      const { isDurable } = this.#tracker;
-      await this.#settle({ account, feature, id: held.id, used: usage, properties }, isDurable ? Math.min(BRIEF_MS, this.#timeoutMs) : this.#timeoutMs).catch((error) => {
-        if (!(isDurable && error.isQueued)) throw Object.assign(error, { reservation: { id: held.id, used: usage } }, cause && { cause });
+      if (settlement) await this.#settle(settlement, isDurable ? Math.min(BRIEF_MS, this.#timeoutMs) : this.#timeoutMs).catch((error) => {
+        if (!(isDurable && error.isQueued)) throw Object.assign(error, { reservation: { id: held.id, used: settlement.used } }, cause && { cause });
       });
     }
   }

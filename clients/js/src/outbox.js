@@ -185,7 +185,7 @@ export class Outbox {
     const [writing, busy] = [new Set(found.filter(({ kind }) => kind === "outbox").map(({ writer }) => writer)), new Set()];
     for (const file of found) {
       if (this.#adopted.length >= SEGMENTS) return;
-      if (held.has(file.path) || file.writer === this.#writer) continue;
+      if (held.has(file.path) || (file.writer === this.#writer && file.kind === "shares")) continue;
       const silentMs = Math.abs(Date.now() - file.mtimeMs);
       if (file.kind === "shares") {
         if (silentMs > SHARES_SILENT_MS && !writing.has(file.writer)) this.#adoptIfOurs(file);

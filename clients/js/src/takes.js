@@ -67,7 +67,7 @@ export class Takes {
     const counts = this.#unreported;
     [this.#unreported, this.#timer] = [new Map(), counts.size ? setTimeout(() => this.#report(), REPORT_MS) : undefined];
     for (const [metric, count] of counts) {
-      this.#onError(new IngestError(`${count} takes of ${metric} were allowed unchecked, because the server didn't answer in time`, { events: [], code: "unchecked" }));
+      this.#onError(new IngestError(`${count} takes of ${metric} were allowed unchecked, because the server didn't answer in time: they count`, { events: [], code: "unchecked" }));
     }
   }
 }

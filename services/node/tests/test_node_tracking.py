@@ -354,7 +354,7 @@ async def test_closing_settles_the_blocks_that_still_run(client, server):
     async with AsyncClient(server) as found:
         job = await found.reserve("open", "api", 100).__aenter__()
         job.use({"calls": 5})
-    with pytest.raises(InvalidRequestError, match="settled"):
+    with pytest.raises(UnavailableError, match="closed"):
         job.use({"calls": 1})
     await job.__aexit__(None, None, None)
     entitlement = client.entitlement("open", "api")
@@ -432,6 +432,22 @@ def test_a_process_that_ends_stores_its_events_and_releases_its_shares(client, s
     ended = run(ENDINGS[ending], server, ending)
     assert (ended.returncode, ended.stderr) == (0, "")
     assert (len(stored(client, ending)), client.entitlement(ending, "api").held) == (1, 0)
+
+
+@pytest.mark.parametrize("has_outbox", [False, True])
+def test_a_process_that_ends_settles_the_block_of_a_suspended_generator(client, server, tmp_path, has_outbox):
+    program = """
+client = Client(sys.argv[1], outbox=sys.argv[3] or None).connect()
+def words():
+    with client.reserve(sys.argv[2], "api", 100) as job:
+        job.use({"calls": 3})
+        yield
+stream = words()
+next(stream)
+"""
+    ended = run(program, server, account := f"suspended {has_outbox}", str(tmp_path) if has_outbox else "")
+    entitlement = client.entitlement(account, "api")
+    assert (ended.returncode, ended.stderr, entitlement.used, entitlement.held) == (0, "", 3, 0)
 
 
 def test_a_loop_that_is_closed_under_a_client_loses_nothing(client, server):

@@ -121,6 +121,10 @@ TRACKING = {
     "an operator gives files to another cluster": [
         AWAY, START, track(5), CLOSE, step("reassign", to="staging"), step("start", at="staging"), FLUSH, total(5, of="staging"),
     ],
+    "a running client sends its own files once an operator reassigns them": [
+        START, track(1), FLUSH, AWAY, track(5), step("route", to="staging"), FLUSH, told("another cluster"), step("reassign", to="staging"), FLUSH,
+        step("total_is_within", of="staging", units=(5, 6), gives=True),  # Python doesn't record how much of a file is stored
+    ],
     "a released file is for any cluster": [step("released_file"), START, FLUSH, total(7), CLOSE, EMPTY],
     "a settlement outlasts an outage and its process": [
         START, step("hold"), AWAY, step("settle", gives="unavailable"), KILL, BACK, START, FLUSH, step("balance", gives=(30, 0)),
@@ -193,6 +197,10 @@ TAKING = {
     ],
     "the end of a block raises nothing in an outage": [
         START, step("enter"), AWAY, step("leave", gives="returned"), KILL, BACK, START, FLUSH, step("balance", gives=(30, 0)),
+    ],
+    "closing settles a block that runs": [START, step("enter"), CLOSE, step("balance", gives=(30, 0)), EMPTY],
+    "usage after a block's end counts": [
+        START, step("enter"), step("leave", gives="returned"), AWAY, step("use"), step("use"), KILL, BACK, START, FLUSH, step("balance", gives=(90, 0)),
     ],
     "without an outbox, the end of a block raises in an outage, and still counts": [
         step("start", outbox=False), step("enter"), AWAY, step("leave", gives="unavailable"), BACK, FLUSH, step("balance", gives=(30, 0)),

@@ -47,7 +47,8 @@ const calls = {
   settle: ({ account, metric }) => outcome(client.settle(account, "api", "job", { [metric]: 30 }), "stored"),
   enter: ({ account }) => new Promise((entered) => {
     const ended = client.reserve(account, "api", 1_000, ({ use }) => new Promise((leave) => {
-      use({ calls: 30 });
+      calls.use = () => use({ calls: 30 }) ?? null;
+      calls.use();
       block = () => (leave(), ended);
       entered(null);
     }));

@@ -22,7 +22,7 @@ client = Client(
     ),
 )
 Gateways._addresses = lambda self: self._given  # the advertised addresses would lead round the case's route
-block = contextlib.ExitStack()
+block, jobs = contextlib.ExitStack(), []
 with contextlib.suppress(TallymarkError):
     client.flush(timeout=0)  # from here on it connects by itself, as the other clients do
 
@@ -75,7 +75,8 @@ def outcome(call, success):
 
 def enter(account):
     client.connect()
-    block.enter_context(client.reserve(account, "api", 1_000, timeout=1)).use({"calls": 30})
+    jobs.append(block.enter_context(client.reserve(account, "api", 1_000, timeout=1)))
+    CALLS["use"]()
 
 
 CALLS = {
@@ -88,6 +89,7 @@ CALLS = {
         "stored",
     ),
     "enter": enter,
+    "use": lambda: jobs[-1].use({"calls": 30}),
     "leave": lambda: outcome(block.close, "returned"),
     "close": lambda: client.close(timeout=0.5),
     "state": lambda: {"refusals": refusals, "reports": reports, "unchecked": client.unchecked_takes},

@@ -203,6 +203,9 @@ class Scene:
     async def enter(self):
         await self._ask("enter", account="acme")
 
+    async def use(self):
+        await self._ask("use")
+
     async def leave(self):
         return await self._ask("leave")
 
@@ -300,6 +303,9 @@ class Scene:
                 TALLYMARK_KEY=ADMIN,
             )
         return status == 1 and [*self._outbox.glob("refused-*")] == before
+
+    async def total_is_within(self, of, units):
+        return await self.total("bytes", of=of) in units
 
     async def reassign(self, to):
         _, (row,) = await self._command("show", self._outbox)

@@ -187,6 +187,7 @@ class Client(BlockingCalls):
     @contextlib.contextmanager
     def _awake(self) -> Iterator[None]:
         """Keep the thread for the duration of a block. A resting client ends it afterwards, unless a subscription needs it."""
+        self._rests = self._rests and hosts.may_fork_in_c()  # without a master, that process becomes a worker
         if not self._rests:
             yield
             return
@@ -384,7 +385,8 @@ class Client(BlockingCalls):
             kind = type(error)
             raise
         finally:
-            self._queue(lambda: reservation._end(kind))
+            if not reservation._is_settled:  # by the end of the client or of the process
+                self._queue(lambda: reservation._end(kind))
 
     latest_events = blocking(AsyncClient.latest_events)
     latest_alerts = blocking(AsyncClient.latest_alerts)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar, cast
@@ -126,7 +127,7 @@ class LoopThread:
         call = _Call(self.loop, work, unheard)
         try:
             with self._lock:
-                if self._stopped:
+                if self._stopped or sys.is_finalizing():  # Python has stopped all daemon threads then
                     work.close()
                     raise closed()
                 try:

@@ -99,9 +99,12 @@ class AsyncReservationCalls(AsyncTakeCalls):
             NotFoundError: no feature has this code.
             AlreadyExistsError: a reservation with this id has ended, or has different terms.
         """
-        name = f"{self._rng.getrandbits(128):032x}" if id is None else id
+        name = self._new_name() if id is None else id
 
         async def hold() -> Taken:
+            self._ready()
+            if not self._is_node:
+                self._start_tracker()  # which settles the block if the loop or the process ends first
             sent: list[Flight] = []
             try:
                 return await self._hold(account, feature, amount, name, seconds, properties, timeout, sent)
@@ -117,8 +120,10 @@ class AsyncReservationCalls(AsyncTakeCalls):
                         ).close()
                 raise
 
-        def settle(used: Usage, is_interrupted: bool) -> Coroutine[Any, Any, None]:
-            settlement = self._settlement_of(account, feature, name, used, None)
+        def settle(own: EventId | None, used: Usage, is_interrupted: bool) -> Coroutine[Any, Any, None]:
+            settlement = self._settlement_of(
+                account, feature, self._new_name() if own is None else own, used, None
+            )
             return self._queue(settlement, timeout, is_block=True, is_interrupted=is_interrupted)
 
         return AsyncReservation(name, hold, settle, self._blocks, properties)
@@ -211,6 +216,9 @@ class AsyncReservationCalls(AsyncTakeCalls):
         await self._queue(self._release_of(account, feature, id), timeout)
 
     # ------------------------------------------------------------ on any thread
+
+    def _new_name(self) -> str:
+        return f"{self._rng.getrandbits(128):032x}"
 
     def _settlement_of(
         self,

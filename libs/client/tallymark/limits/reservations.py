@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import hashlib
+import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
@@ -54,7 +55,7 @@ class AsyncReservation:
         self,
         reservation: EventId,
         hold: Callable[[], Awaitable[Taken]],
-        settle: Callable[[Usage, bool], Coroutine[Any, Any, None]],
+        settle: Callable[[EventId | None, Usage, bool], Coroutine[Any, Any, None]],
         blocks: dict[AsyncReservation, None],
         properties: Mapping[str, str] | None = None,
     ) -> None:
@@ -63,9 +64,9 @@ class AsyncReservation:
         self.left: int | None = None
         self.expires_at: dt.datetime | None = None
         self._hold = hold
-        self._settle = (
-            settle  # queues the usage at once. Its second argument says whether the caller was interrupted
-        )
+        # Queues usage at once, for an id or else a new one. Its last argument says whether the caller was interrupted.
+        self._settle = settle
+        self._lock = threading.RLock()  # a worker thread may report usage while the block exits
         self._is_settled = False
         self._blocks = blocks
         self._used: Counter[str | tuple[str, Properties]] = Counter()
@@ -73,18 +74,23 @@ class AsyncReservation:
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
         """Report usage, which is stored when the block exits. Several reports add up.
 
+        Usage that is reported after the exit counts too: it goes into the client's queue at once.
+
         Args:
             used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
             properties: the properties of the usage events, besides those of the reservation.
 
         Raises:
-            InvalidRequestError: an amount isn't a non-negative integer, the properties are invalid, or the block has exited.
+            InvalidRequestError: an amount isn't a non-negative integer, or the properties are invalid.
+            UnavailableError: the client is closed.
         """
-        if self._is_settled:
-            raise InvalidRequestError("the reservation is settled: store later usage with track or ingest")
-        self._used.update(
-            usage_of(used, {**self._properties, **(properties or {})} if self._properties else properties)
-        )
+        usage = usage_of(used, {**self._properties, **(properties or {})} if self._properties else properties)
+        with self._lock:
+            if not self._is_settled:
+                self._used.update(usage)
+                return
+        if usage:  # a framework may close a stream's generator after the block
+            self._settle(None, usage, True).close()
 
     async def __aenter__(self) -> Self:
         answer = await self._hold()
@@ -100,11 +106,12 @@ class AsyncReservation:
 
     def _end(self, kind: type[BaseException] | None) -> Coroutine[Any, Any, None] | None:
         """Queue the settlement, on any thread. Return the wait for it; None if the caller can't wait."""
-        if self._is_settled:
-            return None
-        self._is_settled = True
+        with self._lock:
+            if self._is_settled:
+                return None
+            self._is_settled = True
         self._blocks.pop(self, None)
-        settling = self._settle(self._used, kind is not None and not issubclass(kind, Exception))
+        settling = self._settle(self.id, self._used, kind is not None and not issubclass(kind, Exception))
         if kind is GeneratorExit:  # the garbage collector may be closing a generator or a coroutine
             settling.close()
             return None

@@ -57,6 +57,7 @@ class Outbox:
         self._lock = lock
         self._numbers = itertools.count(1)
         self._segments: deque[Segment] = deque()  # this client's, the oldest first; it appends to the last
+        self._left: set[str] = set()  # the checksum names of its segments that are orphans now
         self._orphan: Segment | None = None  # that this client is sending
         self._others_bytes = 0  # in the folder besides the last segment, when it was last measured
         self._has_shrunk = False  # whether this client has deleted a file since
@@ -169,6 +170,7 @@ class Outbox:
     def close(self) -> None:
         """Delete what is stored, and leave the rest to other clients, on the disk. The caller holds the lock."""
         for segment in self._segments:
+            self._left.add(file_names.checksum_name(segment.path.name))
             with contextlib.suppress(OSError):  # the next client sends what stays
                 if segment.is_finished:
                     segment.remove()
@@ -193,9 +195,12 @@ class Outbox:
             return []
 
     def others(self, suffixes: str | tuple[str, ...]) -> list[str]:
-        """Return the names of other clients' files of a kind, of which any may be an orphan. Raises OSError."""
+        """Return the names of the files of a kind that this client doesn't write, of which any may be an orphan. Raises OSError."""
         return [
-            name for name in self.names() if name.endswith(suffixes) and not name.startswith(self._writer)
+            name
+            for name in self.names()
+            if name.endswith(suffixes)
+            and (not name.startswith(self._writer) or file_names.checksum_name(name) in self._left)
         ]
 
     @contextlib.contextmanager

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tallymark.answers.failures import unknown_metric
 from tallymark.tracking import file_names
 from tallymark.tracking.batches import Batches
 from tallymark.tracking.calls import AsyncTrackCalls
-from tallymark.tracking.entries import Entry, Refund
+from tallymark.tracking.entries import Entry, Refund, Tracked
 from tallymark.tracking.queues import BATCH_EVENTS_MAX
-from tallymark_protocol.errors import NotFoundError, TallymarkError
+from tallymark_protocol.errors import NotFoundError, Reason, TallymarkError
 
 _RESENDING: Final = "resending"  # in place of the cause, so that no client appends to the file
 
@@ -135,7 +136,10 @@ class _ClaimedFile:
             refused = await batches.store(entries)
             stored += len(entries) - len(refused)
             for one in refused:
-                self._keep(lines[id(one.entry)], one.cause, one.message)
+                message = one.message
+                if one.reason is Reason.UNKNOWN_METRIC and isinstance(one.entry, Tracked):
+                    message = unknown_metric(one.entry.event().metric_code).message
+                self._keep(lines[id(one.entry)], one.cause, message)
         return stored
 
     def replace(self) -> None:

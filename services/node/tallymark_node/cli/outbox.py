@@ -40,7 +40,7 @@ async def show(options: Options, folder: Path) -> None:
         ]
         output.table(("state", "for", "events", "bytes"), shown, numbers={2, 3})
     else:
-        output.line("the outbox is empty")
+        output.line(f"{output.printable(str(folder))} has no waiting or kept events")
 
 
 def _contents(folder: Path) -> list[tuple[str, str, int | None, int]]:
@@ -76,6 +76,12 @@ async def resend(options: Options, folder: Path) -> None:
         schemas = {schema.code: schema for schema in await client.metrics.list()}
         with _usable(folder, options):
             found = await resending.resend(client, folder, partial(entry_in, schemas))
+            labels = await resending.labels_of(client)
+            others = [
+                label
+                for state, label, *_ in _contents(folder)
+                if state == "waiting" and label.startswith("cluster-") and label not in labels
+            ]
     if options.as_json:
         kept = [
             {"code": cause, "message": message, "events": count}
@@ -83,15 +89,18 @@ async def resend(options: Options, folder: Path) -> None:
         ]
         output.document({"stored": found.stored, "kept": kept, "for_other_clusters": dict(found.of_others)})
     else:
-        output.line(f"stored: {found.stored:,} events")
+        output.line(f"stored: {_events(found.stored)}")
         for (_, message), count in found.kept.most_common():
-            output.line(f"refused again: {count:,} events: {output.printable(message)}")
-        for label, count in found.of_others.items():
-            output.line(
-                f"not sent: {count:,} events for {label}; `tallymark outbox reassign` gives them to this cluster"
-            )
+            output.line(f"refused again: {_events(count)}: {output.printable(message)}")
+        unsent = [f"{_events(count)} for {label}" for label, count in found.of_others.items()]
+        for events in [*unsent, *(f"waiting events for {label}" for label in others)]:
+            output.line(f"not sent: {events}; `tallymark outbox reassign` gives them to this cluster")
     if found.kept or found.of_others:
         click.get_current_context().exit(STATUS_REFUSED)
+
+
+def _events(count: int) -> str:
+    return f"{count:,} event{'' if count == 1 else 's'}"
 
 
 @outbox.command(short_help="Give an outbox's files for another cluster to this one.")
@@ -122,7 +131,7 @@ async def reassign(options: Options, folder: Path, label: str) -> None:
     if options.as_json:
         output.document({"files": count, "for": own})
     else:
-        output.line(f"{count:,} files are for {own} now")
+        output.line(f"files reassigned to {own}: {count:,}")
 
 
 def _relabel(folder: Path, label: str, new_label: str) -> int:
