@@ -17,6 +17,9 @@ START, FLUSH, CLOSE, KILL = step("start"), step("flush", gives=True), step("clos
 AWAY, BACK = step("route", to=None), step("route", to="production")
 QUIET = step("refusals", gives=[])
 EMPTY = step("files", gives=[])
+CONNECTED = (  # and quiet: the client has asked for its cluster, and has the answer
+    START, step("take", count=1, local=False, gives=1), step("track", count=1, metric="bytes", gives=1), FLUSH,
+)  # fmt: skip
 
 
 def track(count, metric="bytes", **more):
@@ -181,15 +184,15 @@ TAKING = {
         BACK, START, FLUSH, total(3, "calls"), step("marked", gives=3),
     ],
     "an unanswered take counts once": [
-        START, step("take", count=1, local=False, gives=1), step("route", to="production", is_deaf=True),
+        *CONNECTED, step("route", to="production", is_deaf=True),
         step("take", count=1, local=False, otherwise=True, gives=1), total(2, "calls"), BACK, FLUSH, total(2, "calls"), QUIET,
     ],
     "an unanswered take that is voided doesn't come back": [
-        START, step("take", count=1, local=False, gives=1), step("route", to="production", is_deaf=True, ends_with_answer=True),
+        *CONNECTED, step("route", to="production", is_deaf=True, ends_with_answer=True),
         step("take", count=1, local=False, otherwise=True, gives=1), total(2, "calls"), KILL, step("void_last"), BACK, START, FLUSH, total(1, "calls"), QUIET,
     ],
     "an unanswered take that was refused doesn't count, also after a kill": [
-        START, step("take", count=1, local=False, gives=1), step("route", to="production", is_deaf=True, ends_with_answer=True),
+        *CONNECTED, step("route", to="production", is_deaf=True, ends_with_answer=True),
         step("take", count=1, local=False, otherwise=False, gives=0), total(2, "calls"), KILL, BACK, START, FLUSH, total(1, "calls"),
     ],
     "otherwise serves nothing that can't be counted": [
