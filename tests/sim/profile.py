@@ -23,6 +23,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from tallymark import hosts
+
 from .world.loop import SimulationError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -125,7 +127,8 @@ def undisturbed() -> Iterator[None]:
     prints warnings.
     """
     was_enabled = gc.isenabled()
-    hook = sys.unraisablehook
+    hook, at_exit = sys.unraisablehook, hosts._process.at_exit
+    hosts._process.at_exit = {}  # the handler of a killed client would keep its whole run in memory
     asyncio.set_event_loop(None)  # or a coroutine that is closed may create a real loop, which nobody closes
     gc.disable()
     gc.freeze()  # older objects are not this run's garbage, and take long to scan
@@ -137,11 +140,12 @@ def undisturbed() -> Iterator[None]:
             try:
                 yield
             finally:
+                hosts._process.at_exit = {}
                 gc.collect()
                 gc.collect()  # unfinished coroutines may run more code when they are closed
     finally:
         logging.disable(logging.NOTSET)
         gc.unfreeze()
-        sys.unraisablehook = hook
+        sys.unraisablehook, hosts._process.at_exit = hook, at_exit
         if was_enabled:
             gc.enable()
