@@ -113,7 +113,7 @@ class Refund(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 class RefundAnswer(msgspec.Struct, frozen=True):
     """The take doesn't count."""
 
-    found: Annotated[bool, Meta(description="Whether the take was stored, or refunded before.")]
+    found: Annotated[bool, Meta(description="Whether the take was stored before its first refund.")]
 
 
 async def take(context: ApiContext, call: Call) -> Answer:
