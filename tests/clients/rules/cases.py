@@ -209,3 +209,20 @@ TAKING = {
         step("start", outbox=False), step("enter"), AWAY, step("leave", gives="unavailable"), BACK, FLUSH, step("balance", gives=(30, 0)),
     ],
 }  # fmt: skip
+
+# One case of each kind. The long run has all cases, and Go.
+IN_CI = {
+    "a killed process's events count once",
+    "a program ends during an outage",
+    "a full disk refuses the call",
+    "an unknown metric's events are kept",
+    "events outside a key are kept",
+    "zeros are damage",
+    "a file names its cluster, at any address",
+    "a released file is for any cluster",
+    "a settlement outlasts an outage and its process",
+    "a killed process's shares are released, and no others",
+    "otherwise serves, logs and counts",
+    "usage after a block's end counts",
+}
+assert {*TRACKING, *TAKING} >= IN_CI

@@ -17,7 +17,7 @@ from tallymark_node.config import Settings
 
 from ..conftest import ADMIN
 from ..javascript import INSTALLED, ROOT
-from .cases import LIMIT, TAKING, TRACKING
+from .cases import IN_CI, LIMIT, TAKING, TRACKING
 from .scene import Scene
 
 pytestmark = pytest.mark.ci
@@ -70,7 +70,11 @@ async def cluster(folder):
 @pytest.mark.parametrize(
     ("language", "case"),
     [
-        *((language, case) for language in ("python", "node") for case in TRACKING | TAKING),
+        *(
+            pytest.param(language, case, marks=() if case in IN_CI else pytest.mark.long)
+            for language in ("python", "node")
+            for case in TRACKING | TAKING
+        ),
         *(pytest.param("go", case, marks=pytest.mark.long) for case in TRACKING),
     ],
 )
