@@ -25,6 +25,9 @@ BIN = Path(sys.executable).parent
 EXPRESS = Path(__file__).parents[2] / ".clients/node_modules/express"
 ACCOUNTS = ("acme", "globex")
 RELEASED_S = 25  # after a worker's end
+# Node's primary keeps a connection that it has passed to a killed worker, so its callers give up. The other hosts' callers
+# wait: their connections stay in the backlog while new workers start, and are served then.
+NODE_TIMEOUT_S = 5
 
 UVICORN = "uvicorn --port {port} --workers 3 --limit-max-requests 60 --no-access-log "
 GUNICORN = "gunicorn --bind 127.0.0.1:{port} --workers 3 --max-requests 60 --no-control-socket "
@@ -74,8 +77,8 @@ def running(words, folder, log, **environment):
 class Traffic:
     """The customers of one host."""
 
-    def __init__(self, port, folder):
-        self._port, self._journal = port, folder / "journal"
+    def __init__(self, port, folder, timeout):
+        self._port, self._journal, self._timeout = port, folder / "journal", timeout
         self._numbers = itertools.count()
         self.workers = []  # the process of each answer
         self.unanswered = set()  # the ids of calls
@@ -90,9 +93,7 @@ class Traffic:
         with contextlib.suppress(OSError):
             reader, writer = await self._request(target)
             with contextlib.closing(writer):
-                async with asyncio.timeout(
-                    5
-                ):  # Node's primary keeps a connection that it has passed to a killed worker
+                async with asyncio.timeout(self._timeout):
                     return await reader.read()
         return b""
 
@@ -158,7 +159,8 @@ async def test_every_served_unit_counts_once(host, tmp_path):
     dev = [BIN / "tallymark", "dev", "--port", str(gateway), "--api-port", str(api), "--data-dir", "data"]
     words = HOSTS[host].format(port=port, apps=APPS, prefix=sys.prefix, express=EXPRESS).split()
     addresses = {"GATEWAY": f"127.0.0.1:{gateway}", "API": f"http://127.0.0.1:{api}"}
-    traffic, loop = Traffic(port, tmp_path), asyncio.get_running_loop()
+    traffic = Traffic(port, tmp_path, NODE_TIMEOUT_S if "node" in words else None)
+    loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as server, contextlib.ExitStack() as stack:
         server.enter_context(running(dev, tmp_path, "server.log"))
         async with AsyncClient(addresses["GATEWAY"], timeout=60) as admin, asyncio.timeout(120):
