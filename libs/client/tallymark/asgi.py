@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import signal
-import threading
 from collections.abc import Awaitable, Callable, MutableMapping
-from types import FrameType
 from typing import Any, Final
 
-from tallymark.client import CLOSE_SECONDS, AsyncClient
+from tallymark.client import AsyncClient
 from tallymark.connections.account_numbers import Account
 from tallymark.middleware import (
     BODY_HEADERS,
@@ -75,35 +71,26 @@ class MeteringMiddleware:
         self._account = account
         self._options = Options(take, track, timeout, otherwise, refund_errors).checked()
         self._metered = {"http", "websocket"} if websockets else {"http"}
-        self._hears_shutdown = False  # by the lifespan, or by a signal
-        self._is_ending = False  # whether the process may be killed as soon as its last request has ended
-        self._ending: asyncio.Task[None] | None = None
+        self._has_started = False  # by the lifespan or, in a mounted application, by the first request
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve or refuse a request."""
-        if scope["type"] == "lifespan":
-            self._hears_shutdown = True
-            await self._lifespan(scope, receive, send)
-            return
-        if not self._hears_shutdown:
-            self._hears_shutdown = True
-            self._listen_for_sigterm()
+        if not self._has_started or scope["type"] == "lifespan":
+            self._has_started = True
             self._watch_outbox()
-        try:
-            if scope["type"] not in self._metered:
-                await self._app(scope, receive, send)
-            elif (
-                scope.get("method") == "OPTIONS"
-                and {b"origin", b"access-control-request-method"} <= dict(scope["headers"]).keys()
-            ):
-                await self._preflight(scope, receive, send)
-            elif is_metered(account := self._account(scope)):
-                await self._meter(account, scope, receive, send)
-            else:
-                await self._app(scope, receive, send)
-        finally:
-            if self._is_ending:
-                await self._drain()
+        if scope["type"] == "lifespan":
+            await self._lifespan(scope, receive, send)
+        elif scope["type"] not in self._metered:
+            await self._app(scope, receive, send)
+        elif (
+            scope.get("method") == "OPTIONS"
+            and {b"origin", b"access-control-request-method"} <= dict(scope["headers"]).keys()
+        ):
+            await self._preflight(scope, receive, send)
+        elif is_metered(account := self._account(scope)):
+            await self._meter(account, scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
 
     async def _meter(self, account: Account, scope: Scope, receive: Receive, send: Send) -> None:
         client, options, taken = self._client, self._options, None
@@ -173,7 +160,6 @@ class MeteringMiddleware:
                 await self._client._disconnect(is_last=True)
             await send(message)
 
-        self._watch_outbox()
         try:
             await self._app(scope, listen, finish_first)
         except Exception:
@@ -188,41 +174,6 @@ class MeteringMiddleware:
         """Begin to send what dead workers leave in the outbox, if the client has one."""
         if self._client._track_options.outbox is not None and not self._client._closed:
             self._client._start_tracker()
-
-    def _listen_for_sigterm(self) -> None:
-        """Drain the client before the server hears of SIGTERM.
-
-        A mounted application gets no lifespan, and uvicorn kills its process after the last request, without exit handlers.
-        """
-        of_server, loop = signal.getsignal(signal.SIGTERM), asyncio.get_running_loop()
-        if not callable(of_server) or threading.current_thread() is not threading.main_thread():
-            return
-
-        async def drain_first(number: int) -> None:
-            try:
-                await self._drain()
-            finally:
-                of_server(number, None)
-
-        def begin(number: int) -> None:
-            self._ending = loop.create_task(drain_first(number))
-
-        def handle(number: int, frame: FrameType | None) -> None:
-            if self._is_ending or not loop.is_running():
-                of_server(number, frame)
-            else:
-                self._is_ending = True
-                loop.call_soon_threadsafe(begin, number)
-
-        signal.signal(signal.SIGTERM, handle)
-
-    async def _drain(self) -> None:
-        client = self._client
-        if (
-            not await client._drain(CLOSE_SECONDS, is_patient=client._track_options.outbox is None)
-            and client._tracker
-        ):
-            client._tracker.report_left()
 
 
 async def _respond(response: Response, scope: Scope, send: Send) -> None:

@@ -1,4 +1,4 @@
-"""How the programs that host a client fork, exit and run threads: uWSGI, gevent, Celery and `multiprocessing`.
+"""How the programs that host a client fork, exit, cancel and run threads: uWSGI, gevent, Celery, `multiprocessing`, uvicorn and anyio.
 
 The SDK imports none of them. A host that runs the process has imported its own modules already.
 """
@@ -10,8 +10,10 @@ import atexit
 import contextlib
 import mmap
 import os
+import signal
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Protocol, TypeVar
@@ -108,6 +110,38 @@ def new_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
+# ---------------------------------------------------------------- cancellations
+
+
+def after_cancellation(end: Callable[[], object]) -> Callable[[], None] | None:
+    """Have a function called if the caller's task ends by a cancellation. Return a function that undoes this; None without a task.
+
+    In a worker thread of anyio, where FastAPI runs plain functions and generators, the task is the owner of the thread's cancel scope.
+    """
+    scope: Any = None
+    if asyncio._get_running_loop() is not None:
+        task = asyncio.current_task()
+    else:
+        of_thread = getattr(sys.modules.get("anyio._core._eventloop"), "threadlocals", None)
+        scope = getattr(of_thread, "current_cancel_scope", None)
+        task = getattr(scope, "_host_task", None)
+    if not isinstance(task, asyncio.Task):
+        return None
+
+    def check(ended: asyncio.Task[Any]) -> None:
+        if ended.cancelled() or (scope is not None and scope.cancel_called):
+            end()
+
+    task.add_done_callback(check)
+    weak_task = weakref.ref(task)  # a failed task keeps its frames, and so its generators
+
+    def undo() -> None:
+        if (found := weak_task()) is not None:
+            found.remove_done_callback(check)
+
+    return undo
+
+
 # ---------------------------------------------------------------- forks
 
 
@@ -146,6 +180,7 @@ class _Process:
         self.in_uwsgi_worker: dict[Callable[[], None], None] = {}
         self.at_exit: dict[object, Callable[[], None]] = {}
         self.hooked_pid = 0  # of the process whose hosts have `_finish`
+        self.is_uvicorn_hooked = False
         self.noticing = new_lock()
 
 
@@ -209,6 +244,7 @@ def at_exit(owner: object, finish: Callable[[], None] | None) -> None:
         _process.at_exit.pop(owner, None)
         return
     _process.at_exit[owner] = finish
+    hook_uvicorn()
     if _process.hooked_pid == os.getpid():
         return
     _process.hooked_pid = os.getpid()
@@ -223,6 +259,25 @@ def at_exit(owner: object, finish: Callable[[], None] | None) -> None:
 def _hook_multiprocessing(_: _Process) -> None:
     if sys.modules["multiprocessing.process"].parent_process() is not None:
         sys.modules["multiprocessing.util"].Finalize(None, _finish, exitpriority=-100)
+
+
+def hook_uvicorn() -> None:
+    """Finish after uvicorn's shutdown, which answers a SIGTERM by killing the process. A program may import uvicorn at any time."""
+    server_type: Any = getattr(sys.modules.get("uvicorn.server"), "Server", None)
+    if server_type is None or _process.is_uvicorn_hooked:
+        return
+    _process.is_uvicorn_hooked = True
+    shutdown = server_type.shutdown
+
+    async def shutdown_and_finish(server: object, *arguments: object, **options: object) -> None:
+        try:
+            await shutdown(server, *arguments, **options)
+        finally:
+            if signal.SIGTERM in getattr(server, "_captured_signals", ()):
+                with ThreadPoolExecutor(1) as thread:  # an `AsyncClient` needs the running loop
+                    await asyncio.wrap_future(thread.submit(_finish))
+
+    server_type.shutdown = shutdown_and_finish
 
 
 @atexit.register

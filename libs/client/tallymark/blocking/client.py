@@ -377,9 +377,10 @@ class Client(BlockingCalls):
     @contextlib.contextmanager
     def reserve(self, *args: Any, **options: Any) -> Iterator[AsyncReservation]:
         reservation = self._begin(AsyncClient.reserve, *args, **options)
-        self._wait(reservation.__aenter__())
+        self._wait(reservation._enter())
         kind = None
         try:
+            reservation._follow_caller()
             yield reservation
         except BaseException as error:
             kind = type(error)

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Final, Self
 
+from tallymark import hosts
 from tallymark.answers.entitlements import NO_ROOM, Taken, without_index
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
@@ -69,6 +70,7 @@ class AsyncReservation:
         self._lock = threading.RLock()  # a worker thread may report usage while the block exits
         self._is_settled = False
         self._blocks = blocks
+        self._stop_following: Callable[[], None] | None = None
         self._used: Counter[str | tuple[str, Properties]] = Counter()
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
@@ -93,10 +95,18 @@ class AsyncReservation:
             self._settle(None, usage, True).close()
 
     async def __aenter__(self) -> Self:
+        await self._enter()
+        self._follow_caller()
+        return self
+
+    async def _enter(self) -> None:
         answer = await self._hold()
         self.left, self.expires_at = answer.left, answer.resets_at
         self._blocks[self] = None
-        return self
+
+    def _follow_caller(self) -> None:
+        """End the block if its task is cancelled. Starlette leaves a stream's generator, with its block, to the garbage collector."""
+        self._stop_following = hosts.after_cancellation(lambda: self._end(GeneratorExit))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -111,6 +121,9 @@ class AsyncReservation:
                 return None
             self._is_settled = True
         self._blocks.pop(self, None)
+        if self._stop_following is not None:
+            self._stop_following()
+            self._stop_following = None  # it refers to the block
         settling = self._settle(self.id, self._used, kind is not None and not issubclass(kind, Exception))
         if kind is GeneratorExit:  # the garbage collector may be closing a generator or a coroutine
             settling.close()

@@ -220,6 +220,7 @@ class Tracker:
         pause_s = _BUSY_S
         while True:
             await self._due.wait(pause_s)
+            hosts.hook_uvicorn()
             try:
                 pause_s = _BUSY_S if await self._send_queued() else _IDLE_S
             except (OSError, UnavailableError) as error:
