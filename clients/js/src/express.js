@@ -12,6 +12,12 @@ function refusalOf({ isUnanswered, message, retryAfter }) {
   return { status, headers: { "Content-Type": "application/problem+json", ...(seconds !== null && { "Retry-After": String(seconds) }) }, body: JSON.stringify({ status, detail }) };
 }
 
+/** Returns a request's account, or null. Frameworks give an anonymous user an empty name. */
+async function meteredAccount(accountOf, request) {
+  const account = await accountOf(request) ?? "";
+  return account === "" ? null : account;
+}
+
 const isPreflight = ({ method, headers }) => method === "OPTIONS" && headers.origin !== undefined && headers["access-control-request-method"] !== undefined;
 
 /** Lets the application answer without a body: anybody can make a request look like a preflight. */
@@ -86,7 +92,11 @@ export function metering(client, { account: accountOf, take, track, timeoutMs = 
   if (take === track) throw invalid("name a metric as take or as track, not as both: a take also stores its event");
   for (const [name, value] of Object.entries({ otherwise, refundErrors })) if (typeof value !== "boolean") throw invalid(`${name} is true or false`);
   if (refundErrors && !canRefund()) throw invalid("refundErrors needs the global crypto of Node 19 or newer");
-  if (websockets !== false && typeof websockets?.emit !== "function") throw invalid("websockets takes your http.Server, because Node passes no handshake to Express");
+  const { server, account: accountOfHandshake, ...unknown } = websockets || {};
+  if (websockets !== false && (typeof server?.emit !== "function" || typeof accountOfHandshake !== "function")) {
+    throw invalid("websockets is { server, account }: Node passes no handshake to Express and its middleware, so give your http.Server, and a function that finds a handshake's account from its headers");
+  }
+  checkNone(unknown);
 
   /** Takes for a request. Returns its `refusal`, or else the function that learns its status and counts it. */
   async function admit(account) {
@@ -110,19 +120,13 @@ export function metering(client, { account: accountOf, take, track, timeoutMs = 
     return { conclude };
   }
 
-  /** Returns a request's account, or null. Frameworks give an anonymous user an empty name. */
-  async function meteredAccount(request) {
-    const account = await accountOf(request) ?? "";
-    return account === "" ? null : account;
-  }
-
   if (websockets) {
-    const { emit } = websockets;
+    const { emit } = server;
     const handshake = async (request, socket, head) => {
       socket.on("error", () => socket.destroy()); // Node has given the socket up
       const refuse = ({ status, headers, body }) => socket.end(`HTTP/1.1 ${status} \r\n${Object.entries(headers).map((pair) => `${pair.join(": ")}\r\n`).join("")}Connection: close\r\n\r\n${body}`, () => socket.destroy());
       try {
-        const account = await meteredAccount(request);
+        const account = await meteredAccount(accountOfHandshake, request);
         const { refusal, conclude } = account === null ? {} : await admit(account);
         if (refusal) return refuse(refusal);
         if (conclude && refundErrors) onHandshakeStatus(socket, conclude, (error) => client[REPORT](error));
@@ -131,16 +135,16 @@ export function metering(client, { account: accountOf, take, track, timeoutMs = 
         client[REPORT](error);
         return refuse({ status: SERVER_ERROR, headers: {}, body: "" });
       }
-      return emit.call(websockets, "upgrade", request, socket, head);
+      return emit.call(server, "upgrade", request, socket, head);
     };
-    websockets.emit = (name, ...given) => (name === "upgrade" ? Boolean(handshake(...given)) : emit.call(websockets, name, ...given));
+    server.emit = (name, ...given) => (name === "upgrade" ? Boolean(handshake(...given)) : emit.call(server, name, ...given));
   }
 
   return async (request, response, next) => {
     if (isPreflight(request)) return preflight(request, response, next);
     let account;
     try {
-      account = await meteredAccount(request);
+      account = await meteredAccount(accountOf, request);
     } catch (error) {
       return next(error);
     }

@@ -152,8 +152,13 @@ export interface MeteringOptions<Request> {
   otherwise?: boolean | undefined;
   /** Whether a request costs nothing if its status is 500 or above. Default: false. */
   refundErrors?: boolean | undefined;
-  /** The application's `http.Server`. Each handshake of a WebSocket on it is then a request, and `account` gets Node's own request for it. */
-  websockets?: { emit(name: string, ...given: any[]): boolean } | false | undefined;
+  /** Makes each handshake of a WebSocket a request. */
+  websockets?: {
+    /** The application's `http.Server`. */
+    server: { emit(name: string, ...given: any[]): boolean };
+    /** Returns the account of a handshake. No middleware has seen its request, so the function authenticates it. */
+    account: (request: { url?: string | undefined; headers: Record<string, string | string[] | undefined> }) => Account | null | undefined | Promise<Account | null | undefined>;
+  } | false | undefined;
 }
 
 /**

@@ -159,7 +159,7 @@ test("a refusal holds if the server is silent once the shares are back", async (
 /** Serves an application that answers with the status in its path. Returns its server, and a function that asks it. */
 async function application(context, client, options) {
   const server = createServer((request, response) => middleware(request, response, () => response.writeHead(Number(request.url.slice(1)), { "Content-Length": 6, Allow: "GET" }).end("secret")));
-  const middleware = metering(client, { account, timeoutMs: 30_000, ...options, websockets: options.websockets ? server : false });
+  const middleware = metering(client, { account, timeoutMs: 30_000, ...options, websockets: options.websockets ? { server, account } : false });
   server.on("upgrade", (request, socket) => socket.end(request.url === "/500" ? "HTTP/1.1 500 \r\n\r\n" : "HTTP/1.1 101 \r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"));
   context.after(() => server.close().closeAllConnections());
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -194,10 +194,12 @@ test("errors are refunded on request, with a key that may only take", async (con
 test("a handshake is a request on request", async (context) => {
   for (const [websockets, statuses, total] of [[false, [101, 101], "0"], [true, [101, 429], "1"]]) {
     const [take, { client }] = [await limited(1), watched()];
-    const ask = await application(context, client, { take, websockets, refundErrors: true });
+    const ask = await application(context, client, { take, websockets, refundErrors: true, account: (request) => request.user?.id });
     const shake = async (status = 200) => (await ask(status, { headers: { connection: "Upgrade", upgrade: "websocket" } }))[0];
     assert.deepEqual([await shake(500), await client.flush()], [500, true]);
     assert.deepEqual([[await shake(), await shake()], await client.close(), await totalOf("a", take)], [statuses, true, total]);
   }
-  assert.throws(() => metering(admin, { account, take: "m", websockets: true }), /http\.Server/);
+  for (const websockets of [true, createServer(), { server: createServer() }, { account }]) {
+    assert.throws(() => metering(admin, { account, take: "m", websockets }), /http\.Server, and a function/);
+  }
 });
