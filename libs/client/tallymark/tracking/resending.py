@@ -30,6 +30,7 @@ class Resent(NamedTuple):
     stored: int
     kept: Counter[tuple[str, str]]  # by cause and message
     of_others: Counter[str]  # by label, the entries for other clusters
+    labels: list[str]  # of the client's own cluster
 
 
 async def labels_of(client: AsyncTrackCalls) -> list[str]:
@@ -80,7 +81,7 @@ async def _resend(client: AsyncTrackCalls, folder: Path, read: Reader) -> Resent
                     file = _ClaimedFile(path, kept)
                     stored += await file.send(batches, read, with_refunds=with_refunds)
                     file.replace()
-    return Resent(stored, kept, of_others)
+    return Resent(stored, kept, of_others, labels)
 
 
 def _kept_files(folder: Path) -> list[tuple[Path, re.Match[str]]]:

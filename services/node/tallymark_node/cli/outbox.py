@@ -76,11 +76,10 @@ async def resend(options: Options, folder: Path) -> None:
         schemas = {schema.code: schema for schema in await client.metrics.list()}
         with _usable(folder, options):
             found = await resending.resend(client, folder, partial(entry_in, schemas))
-            labels = await resending.labels_of(client)
             others = [
                 label
                 for state, label, *_ in _contents(folder)
-                if state == "waiting" and label.startswith("cluster-") and label not in labels
+                if state == "waiting" and label.startswith("cluster-") and label not in found.labels
             ]
     if options.as_json:
         kept = [
