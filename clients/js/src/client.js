@@ -212,7 +212,7 @@ export class Client {
   }
 
   [REFUND](account, metric, { secret }) {
-    this.#tracker.add(errandText("refund", { account, metric, secret }));
+    this.#takes.refund(account, metric, secret);
   }
 
   [REPORT](error) {

@@ -18,6 +18,7 @@ export class Takes {
   #onError;
   #unreported = new Map(); // such takes since the last report, by metric
   #timer; // holds the next report back
+  #lastRefund = 0; // its mark in the queue
 
   constructor(localTakes, tracker, post, onError) {
     this.#localTakes = localTakes;
@@ -33,9 +34,12 @@ export class Takes {
     if (otherwise === false && !hasOwnId) throw invalid("otherwise: false can't take back a take with your id: leave otherwise out, and repeat the take after an error");
     if (otherwise !== undefined && hasOwnId && canRefund()) refundable ??= await newRefundable();
     const document = { ...event, id: event.id ?? refundable?.id ?? (local || otherwise ? TAKE_ID_PREFIX : "") + newId() };
-    let refusal; // the first answer, if the client releases its shares and asks again
+    let refusal; // the first answer, if the client asks again after its shares or its refunds are back
+    const post = async () => (refusal = await this.#post(document, timeoutMs));
+    const hadRefunds = !this.#tracker.isSettled(this.#lastRefund);
     try {
-      return await this.#localTakes.askBesideShares(account, metric, async () => (refusal = await this.#post(document, timeoutMs)), timeoutMs);
+      const taken = await this.#localTakes.askBesideShares(account, metric, post, timeoutMs);
+      return hadRefunds && taken.reason === "limit_reached" && await this.#tracker.waitSettled(this.#lastRefund, timeoutMs) ? await post() : taken;
     } catch (error) {
       if (otherwise === undefined || !(error instanceof UnavailableError)) throw error;
       const withdraw = () => refundable && !error.isUnsent && this.#tracker.leave(errandText("refund", { account, metric, secret: refundable.secret }));
@@ -55,6 +59,11 @@ export class Takes {
       if (!this.#timer) this.#report();
       return unanswered(true);
     }
+  }
+
+  /** Queues the refund of a take. */
+  refund(account, metric, secret) {
+    this.#lastRefund = this.#tracker.add(errandText("refund", { account, metric, secret }));
   }
 
   close() {

@@ -130,7 +130,11 @@ export class Tracker {
 
   /** Waits until the events up to a mark are stored or refused. Returns false if the time is over first, or the tracker is closed. */
   waitSettled(mark, timeoutMs) {
-    return this.#wait(() => this.#box.settled >= mark, timeoutMs, { isBackground: true });
+    return this.#wait(() => this.isSettled(mark), timeoutMs, { isBackground: true });
+  }
+
+  isSettled(mark) {
+    return this.#box.settled >= mark;
   }
 
   /** Waits for the queued events, also those of dead clients. Returns whether they are stored, and none was refused or damaged since the last flush. */

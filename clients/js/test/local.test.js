@@ -191,12 +191,20 @@ test("errors are refunded on request, with a key that may only take", async (con
   }
 });
 
+test("a retry right after an error gets the refunded unit", async (context) => {
+  const [take, { client }] = [await limited(1), watched()];
+  const ask = await application(context, client, { take, refundErrors: true });
+  const statuses = [];
+  for (const status of [503, 503, 503, 200, 200]) statuses.push((await ask(status))[0]);
+  assert.deepEqual([statuses, await client.close(), await totalOf("a", take)], [[503, 503, 503, 200, 429], true, "1"]);
+});
+
 test("a handshake is a request on request", async (context) => {
   for (const [websockets, statuses, total] of [[false, [101, 101], "0"], [true, [101, 429], "1"]]) {
     const [take, { client }] = [await limited(1), watched()];
     const ask = await application(context, client, { take, websockets, refundErrors: true, account: (request) => request.user?.id });
     const shake = async (status = 200) => (await ask(status, { headers: { connection: "Upgrade", upgrade: "websocket" } }))[0];
-    assert.deepEqual([await shake(500), await client.flush()], [500, true]);
+    assert.equal(await shake(500), 500);
     assert.deepEqual([[await shake(), await shake()], await client.close(), await totalOf("a", take)], [statuses, true, total]);
   }
   for (const websockets of [true, createServer(), { server: createServer() }, { account }]) {

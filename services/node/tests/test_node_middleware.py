@@ -181,6 +181,13 @@ def test_a_refund_gives_a_cap_its_room_back(client, site):
     assert [one.status_code for one in site([get(account)] * 3)] == [200, 200, 429]
 
 
+def test_a_retry_right_after_an_error_gets_the_refunded_unit(client, site):
+    account = next(_names)
+    client.ingest([Event(account, "calls") for _ in range(LIMIT - 1)])
+    answers = site([get(account, "/raises")] * 5 + [get(account)] * 2, refund_errors=True)
+    assert [one.status_code for one in answers] == [500] * 5 + [200, 429]
+
+
 async def test_a_refund_reaches_only_the_take_of_its_secret(client, server, key):
     account = next(_names)
     client.ingest([Event(account, "calls", id=refundable_id("mine")), Event(account, "calls", id="other")])

@@ -119,13 +119,15 @@ class AsyncTakeCalls(AsyncTrackCalls):
     async def _take_beside_shares(
         self, request: TakeRequest, otherwise: bool | None, timeout: float | None
     ) -> Taken:
-        """Have the server decide a local take. If this client's own shares may be in the way, release them and ask again."""
+        """Have the server decide a local take. If this client's own shares or queued refunds may be in the way, ask again after they are back."""
         takes, deadline, account = self._start_local_takes(), self._deadline(timeout), request.account
-        had_shares = takes.has_shares(account)
+        had_shares, tracker = takes.has_shares(account), takes.tracker
+        had_refunds = tracker.finished < tracker.last_refund
         taken = await self._take_one(request, otherwise, timeout)
         if (
             taken.reason is Reason.LIMIT_REACHED
-            and (had_shares or takes.has_shares(account))
+            and (had_refunds or had_shares or takes.has_shares(account))
+            and (not had_refunds or await tracker.wait_finished(deadline))
             and await takes.give_back(account, deadline)
         ):
             # The server has refused once, so that refusal holds if the server is silent now.
@@ -215,7 +217,11 @@ class AsyncTakeCalls(AsyncTrackCalls):
         refund = Refund(
             self._track_options.wall_ns(), plain_account(account), plain_text(metric_code), secret
         )
-        self._start_tracker().add(refund)
+        tracker = self._start_tracker()
+        tracker.add(refund)
+        tracker.last_refund = tracker.appended
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            tracker.loop.call_soon_threadsafe(tracker.hurry)  # the request's retry may reach another worker
 
     async def _refund(
         self, account: Account, metric_code: str, secret: str, *, timeout: float | None = None

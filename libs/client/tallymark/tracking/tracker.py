@@ -101,6 +101,7 @@ class Tracker:
         is_own: tells whether the running process is the tracker's.
         appended: how many entries were queued.
         finished: how many of them, from the first on, are stored or refused.
+        last_refund: how many entries were queued up to the latest refund.
         claims: by payload.
         notes: of the client's shares; None without an outbox.
     """
@@ -118,6 +119,7 @@ class Tracker:
         self.loop = loop
         self.appended = memory.count
         self.finished = 0
+        self.last_refund = 0
         self.claims: dict[bytes, Claim] = {}
         self.notes: ShareNotes | None = None
         self._client = client
