@@ -73,15 +73,17 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 # replacement would get a finished file, and wait for ever.
 PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
 BY_FILE = --dist loadfile --no-loadscope-reorder
-.PHONY: ci test-ci test-long test-sim test-slow test-timed test-part test-tools catching-seeds
+.PHONY: ci test-ci test-long test-sim test-slow test-timed test-part test-tools test-images catching-seeds
 test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
 
-ci: TIER = quick,ci
-ci: check test test-ci integration ## twenty minutes: everything that must hold before a change lands; .ci/run calls it
+# The first build of the images keeps one processor busy for minutes. Only checks that don't go by the clock run beside it.
+ci: $(VENV)/.test compiler core ## twenty minutes: everything that must hold before a change lands; .ci/run calls it
+	@$(MAKE) --no-print-directory --output-sync=recurse -j2 test-images check test-sim TIER=ci
+	@$(MAKE) --no-print-directory test test-ci integration TIER=quick,ci WITHOUT=tests/sim
 
-test-ci: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data, deliberate defects
-	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci
+test-ci: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci $(addprefix --ignore ,$(WITHOUT))
 
 test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
 	@$(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only $(ONLY))
@@ -115,6 +117,10 @@ $(CORE)/tallymark_core.so: $(wildcard $(CORE)/*.[ch]) libs/core/compiling.py | $
 	@$(BIN)/python libs/core/compiling.py
 
 core: $(CORE)/tallymark_core.so ## compile the native core, if its sources have changed
+
+test-images: $(VENV)/.test
+	@.ci/install-docker
+	@.ci/start-docker .ci/build-images
 
 # pytest doesn't look into tests/containers unless it is told to: everything else runs without an engine.
 integration: $(VENV)/.test kubectl ## images, a cluster of containers, the compose file, and the Kubernetes manifests; needs no registry

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 TIERS = ("quick", "ci", "long")
-# Parameters with which a test repeats itself: with other random numbers, or with a crash at another step.
+# Parameters with which a test repeats itself: with other random numbers, a crash at another step, or another deliberate defect.
 # All repeats but the first are long.
-REPEATED = frozenset({"seed", "step", "block"})
+REPEATED = frozenset({"seed", "step", "block", "mutation"})
 _MARKED_MODULE = re.compile(r"^pytestmark = .*\bpytest\.mark\.(ci|long)\b", re.MULTILINE)
 
 

@@ -22,13 +22,7 @@ def test_sim_bills(seeds: range) -> None:
     assert PROFILE.check(seeds).keys() >= {"move", "undo", "load", "correct", "settled_by_bill"}
 
 
-@pytest.mark.parametrize(
-    "mutation",
-    [
-        pytest.param(one, marks=pytest.mark.ci if number < 2 else pytest.mark.long)
-        for number, one in enumerate(ALL)
-    ],
-    ids=lambda mutation: mutation.name,
-)
+@pytest.mark.ci
+@pytest.mark.parametrize("mutation", ALL, ids=lambda mutation: mutation.name)
 def test_sim_bill_mutation_is_caught(mutation: Mutation) -> None:
     check_caught(mutation, PROFILE, range(10_000, 10_030), rule=mutation.what)

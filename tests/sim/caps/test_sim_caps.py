@@ -28,13 +28,7 @@ def test_sim_caps_are_reproducible() -> None:
     check_reproducible(PROFILE, range(2))
 
 
-@pytest.mark.parametrize(
-    "mutation",
-    [
-        pytest.param(one, marks=pytest.mark.ci if number < 2 else pytest.mark.long)
-        for number, one in enumerate(ALL)
-    ],
-    ids=lambda mutation: mutation.name,
-)
+@pytest.mark.ci
+@pytest.mark.parametrize("mutation", ALL, ids=lambda mutation: mutation.name)
 def test_sim_cap_mutation_is_caught(mutation: Mutation) -> None:
     check_caught(mutation, PROFILE, range(10_000, 10_030), rule=mutation.what)
