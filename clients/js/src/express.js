@@ -93,7 +93,7 @@ export function metering(client, { account: accountOf, take, track, timeoutMs = 
   for (const [name, value] of Object.entries({ otherwise, refundErrors })) if (typeof value !== "boolean") throw invalid(`${name} is true or false`);
   if (refundErrors && !canRefund()) throw invalid("refundErrors needs the global crypto of Node 19 or newer");
   const { server, account: accountOfHandshake, ...unknown } = websockets || {};
-  if (websockets !== false && (typeof server?.emit !== "function" || typeof accountOfHandshake !== "function")) {
+  if (websockets !== false && (typeof server !== "object" || typeof server?.listen !== "function" || typeof accountOfHandshake !== "function")) {
     throw invalid("websockets is { server, account }: Node passes no handshake to Express and its middleware, so give your http.Server, and a function that finds a handshake's account from its headers");
   }
   checkNone(unknown);

@@ -155,7 +155,7 @@ export interface MeteringOptions<Request> {
   /** Makes each handshake of a WebSocket a request. */
   websockets?: {
     /** The application's `http.Server`. */
-    server: { emit(name: string, ...given: any[]): boolean };
+    server: { emit(name: string, ...given: any[]): boolean; listening: boolean };
     /** Returns the account of a handshake. No middleware has seen its request, so the function authenticates it. */
     account: (request: { url?: string | undefined; headers: Record<string, string | string[] | undefined> }) => Account | null | undefined | Promise<Account | null | undefined>;
   } | false | undefined;

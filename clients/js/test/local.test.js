@@ -207,7 +207,7 @@ test("a handshake is a request on request", async (context) => {
     assert.equal(await shake(500), 500);
     assert.deepEqual([[await shake(), await shake()], await client.close(), await totalOf("a", take)], [statuses, true, total]);
   }
-  for (const websockets of [true, createServer(), { server: createServer() }, { account }]) {
+  for (const websockets of [true, createServer(), { server: createServer() }, { account }, { server: Object.assign(() => {}, { emit() {}, listen() {} }), account }]) {
     assert.throws(() => metering(admin, { account, take: "m", websockets }), /http\.Server, and a function/);
   }
 });
