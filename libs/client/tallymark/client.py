@@ -258,7 +258,7 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._closed = is_closing
         tracker, tasks = self._tracker, self._end_tracker()
         left = tracker.report_left() if tracker is not None and (is_last or has_outbox) else 0
-        if is_closing or not self._memory.count:
+        if is_closing or not (self._memory.count or self._blocks):
             hosts.at_exit(self, None)
         readers = list(self._readers)
         for reader in readers:

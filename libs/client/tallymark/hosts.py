@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import gc
 import mmap
 import os
 import signal
@@ -21,6 +22,7 @@ from typing import Any, Final, Protocol, TypeVar
 T = TypeVar("T")
 
 _MADV_WIPEONFORK: Final = 18  # of Linux; the module `mmap` doesn't name it
+_COLLECTION_SPACING: Final = 100  # `collect_garbage` starts again after this many times its duration
 
 
 # ---------------------------------------------------------------- threads
@@ -113,8 +115,8 @@ def new_loop() -> asyncio.AbstractEventLoop:
 # ---------------------------------------------------------------- cancellations
 
 
-def after_cancellation(end: Callable[[], object]) -> Callable[[], None] | None:
-    """Have a function called if the caller's task ends by a cancellation. Return a function that undoes this; None without a task.
+def after_task(notify: Callable[[bool], None]) -> Callable[[], None] | None:
+    """Have a function told at the end of the caller's task whether that was cancelled. Return a function that undoes this; None without a task.
 
     In a worker thread of anyio, where FastAPI runs plain functions and generators, the task is the owner of the thread's cancel scope.
     """
@@ -129,8 +131,7 @@ def after_cancellation(end: Callable[[], object]) -> Callable[[], None] | None:
         return None
 
     def check(ended: asyncio.Task[Any]) -> None:
-        if ended.cancelled() or (scope is not None and scope.cancel_called):
-            end()
+        notify(ended.cancelled() or (scope is not None and scope.cancel_called))
 
     task.add_done_callback(check)
     weak_task = weakref.ref(task)  # a failed task keeps its frames, and so its generators
@@ -140,6 +141,17 @@ def after_cancellation(end: Callable[[], object]) -> Callable[[], None] | None:
             found.remove_done_callback(check)
 
     return undo
+
+
+def collect_garbage(monotonic_ns: Callable[[], int]) -> bool:
+    """Run the garbage collector, unless the program has switched it off. Return False if that has to wait, to bound its cost."""
+    begun_ns = monotonic_ns()
+    if begun_ns < _process.next_collection_ns:
+        return False
+    if gc.isenabled():
+        gc.collect()
+        _process.next_collection_ns = begun_ns + (monotonic_ns() - begun_ns) * _COLLECTION_SPACING
+    return True
 
 
 # ---------------------------------------------------------------- forks
@@ -181,6 +193,7 @@ class _Process:
         self.at_exit: dict[object, Callable[[], None]] = {}
         self.hooked_pid = 0  # of the process whose hosts have `_finish`
         self.is_uvicorn_hooked = False
+        self.next_collection_ns = 0
         self.noticing = new_lock()
 
 

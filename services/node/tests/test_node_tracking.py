@@ -450,6 +450,23 @@ next(stream)
     assert (ended.returncode, ended.stderr, entitlement.used, entitlement.held) == (0, "", 3, 0)
 
 
+@pytest.mark.parametrize("has_outbox", [False, True])
+def test_a_process_that_ends_settles_a_block_that_has_outlasted_its_loop(
+    client, server, tmp_path, has_outbox
+):
+    program = """
+import asyncio
+client = AsyncClient(sys.argv[1], outbox=sys.argv[3] or None)
+async def work():
+    await client.connect()
+    (await client.reserve(sys.argv[2], "api", 100).__aenter__()).use({"calls": 3})
+asyncio.run(work())
+"""
+    ended = run(program, server, account := f"outlasted {has_outbox}", str(tmp_path) if has_outbox else "")
+    entitlement = client.entitlement(account, "api")
+    assert (ended.returncode, ended.stderr, entitlement.used, entitlement.held) == (0, "", 3, 0)
+
+
 def test_a_loop_that_is_closed_under_a_client_loses_nothing(client, server):
     program = """
 import asyncio

@@ -14,7 +14,7 @@ import uvicorn
 from fastapi import FastAPI
 from fastapi.responses import StreamingResponse
 
-from tallymark import Allowance, AsyncClient, Client, Draw, Feature, MetricSchema
+from tallymark import Allowance, AsyncClient, Client, Draw, Feature, MetricSchema, hosts
 
 pytestmark = pytest.mark.ci
 
@@ -32,6 +32,18 @@ def client(server):
 def balance(client, account):
     entitlement = client.entitlement(account, "api")
     return entitlement.used, entitlement.held
+
+
+@contextlib.contextmanager
+def no_collections(*, is_enabled):
+    """Keep Python from collecting garbage by itself. The client may still do so if the collector is enabled."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0) if is_enabled else gc.disable()
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.enable()
 
 
 # No application closes its client. Each uses 3 calls before its first piece.
@@ -104,12 +116,13 @@ def test_a_worker_that_kills_itself_after_sigterm_stores_its_usage_and_holds_not
     assert balance(client, account) == (3, 0)
 
 
-@pytest.mark.parametrize(("is_blocking", "has_middleware"), [(True, False), (True, True), (False, True)])
-async def test_a_block_in_a_generator_ends_at_a_hang_up_without_the_garbage_collector(
-    client, server, is_blocking, has_middleware
-):
+@pytest.mark.parametrize(
+    ("form", "has_middleware"),
+    [("plain", False), ("plain", True), ("asynchronous", True), ("plain, begun in the endpoint", False)],
+)
+async def test_a_block_in_a_generator_ends_after_a_hang_up(client, server, form, has_middleware):
     """The cancellation comes outside a plain generator, and behind `app.middleware` also outside an asynchronous one."""
-    app, account = FastAPI(), f"hung up {is_blocking} {has_middleware}"
+    app, account = FastAPI(), f"{form} {has_middleware}"
     if has_middleware:
         app.middleware("http")(lambda request, call_next: call_next(request))
 
@@ -124,31 +137,39 @@ async def test_a_block_in_a_generator_ends_at_a_hang_up_without_the_garbage_coll
             job.use({"calls": 3})
             yield from itertools.repeat(b"piece")
 
-    app.get("/")(lambda: StreamingResponse(plain_pieces() if is_blocking else pieces()))
+    @app.get("/")
+    def stream():
+        body = pieces() if form == "asynchronous" else plain_pieces()
+        return StreamingResponse(itertools.chain([next(body)], body) if "begun" in form else body)
+
     web = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
-    gc.disable()
-    try:
+    with socket.create_server(("127.0.0.1", 0)) as listener, no_collections(is_enabled="begun" in form):
         async with AsyncClient(server) as metering, asyncio.timeout(60):
-            with socket.create_server(("127.0.0.1", 0)) as listener:
-                serving = asyncio.create_task(web.serve([listener]))
-                reader, writer = await asyncio.open_connection(*listener.getsockname())
-                writer.write(REQUEST)
-                await reader.readuntil(b"piece")
-                assert balance(client, account) == (0, 100)
-                writer.close()
-                web.should_exit = True
-                await serving
-            await metering.flush()
-            client.flush()
-            assert balance(client, account) == (3, 0)
-    finally:
-        gc.enable()
+            serving = asyncio.create_task(web.serve([listener]))
+            reader, writer = await asyncio.open_connection(*listener.getsockname())
+            writer.write(REQUEST)
+            await reader.readuntil(b"piece")
+            assert balance(client, account) == (0, 100)
+            writer.close()
+            web.should_exit = True
+            await serving
+            while balance(client, account) != (3, 0):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
 
 
-async def test_a_block_outlasts_a_task_that_hands_it_over(client, server):
+async def test_a_block_outlasts_a_task_that_hands_it_over(client, server, monkeypatch):
+    collected = asyncio.Event()
+    monkeypatch.setattr(hosts, "collect_garbage", lambda _: [gc.collect(), collected.set()])
     async with AsyncClient(server) as metering, contextlib.AsyncExitStack() as blocks:
         entering = blocks.enter_async_context(metering.reserve("handed over", "api", 100))
         (await asyncio.create_task(entering)).use({"calls": 3})
+        await asyncio.wait_for(collected.wait(), 60)
         await metering.flush()
         assert balance(client, "handed over") == (0, 100)
     assert balance(client, "handed over") == (3, 0)
+
+
+def test_a_collection_waits_a_hundred_times_as_long_as_the_last_one_took(monkeypatch):
+    times_ns = iter([1_000, 1_010, 1_999, 2_000, 2_010])
+    monkeypatch.setattr(hosts._process, "next_collection_ns", 0)
+    assert [hosts.collect_garbage(times_ns.__next__) for _ in range(3)] == [True, False, True]

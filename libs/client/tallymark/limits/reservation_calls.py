@@ -126,7 +126,9 @@ class AsyncReservationCalls(AsyncTakeCalls):
             )
             return self._queue(settlement, timeout, is_block=True, is_interrupted=is_interrupted)
 
-        return AsyncReservation(name, hold, settle, self._blocks, properties)
+        return AsyncReservation(
+            name, hold, settle, self._blocks, self._track_options.monotonic_ns, properties
+        )
 
     async def hold(
         self,

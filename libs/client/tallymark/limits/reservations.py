@@ -8,6 +8,7 @@ import hashlib
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextvars import Context
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -33,6 +34,7 @@ SECONDS: Final = 600.0  # for which a reservation lasts
 ID_BYTES_MAX: Final = 180  # of a reservation; its events' ids are a little longer
 
 _KNOWN_S: Final = 30.0  # for which a client believes what it has read about metrics
+_IDLE_S: Final = 1.0  # without usage, after which a block that has outlasted its task may be abandoned
 
 Properties = tuple[tuple[str, str], ...]  # sorted by key
 Usage = Mapping[str | tuple[str, Properties], int]
@@ -58,6 +60,7 @@ class AsyncReservation:
         hold: Callable[[], Awaitable[Taken]],
         settle: Callable[[EventId | None, Usage, bool], Coroutine[Any, Any, None]],
         blocks: dict[AsyncReservation, None],
+        monotonic_ns: Callable[[], int],
         properties: Mapping[str, str] | None = None,
     ) -> None:
         self._properties = properties or {}
@@ -70,6 +73,7 @@ class AsyncReservation:
         self._lock = threading.RLock()  # a worker thread may report usage while the block exits
         self._is_settled = False
         self._blocks = blocks
+        self._monotonic_ns = monotonic_ns
         self._stop_following: Callable[[], None] | None = None
         self._used: Counter[str | tuple[str, Properties]] = Counter()
 
@@ -105,8 +109,26 @@ class AsyncReservation:
         self._blocks[self] = None
 
     def _follow_caller(self) -> None:
-        """End the block if its task is cancelled. Starlette leaves a stream's generator, with its block, to the garbage collector."""
-        self._stop_following = hosts.after_cancellation(lambda: self._end(GeneratorExit))
+        """Watch the caller's task, because Starlette leaves a stream's generator, with its block, to the garbage collector."""
+        self._stop_following = hosts.after_task(self._outlast_task)
+
+    def _outlast_task(self, is_cancelled: bool) -> None:
+        if is_cancelled:
+            self._end(GeneratorExit)
+        else:
+            self._collect_if_idle(_IDLE_S, None)
+
+    def _collect_if_idle(self, wait_s: float, earlier_total: int | None) -> None:
+        """Run the garbage collector while no usage comes, less and less often. Only it can tell an abandoned block from one that was handed over."""
+        with self._lock:
+            if self._is_settled:
+                return
+            total = self._used.total()
+        if total != earlier_total:
+            wait_s = _IDLE_S
+        elif hosts.collect_garbage(self._monotonic_ns):
+            wait_s *= 2
+        asyncio.get_running_loop().call_later(wait_s, self._collect_if_idle, wait_s, total, context=Context())
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
