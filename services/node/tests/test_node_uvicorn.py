@@ -29,6 +29,11 @@ def client(server):
         yield found
 
 
+@pytest.fixture(autouse=True)
+def _no_earlier_collection(monkeypatch):
+    monkeypatch.setattr(hosts._process, "next_collection_ns", 0)
+
+
 def balance(client, account):
     entitlement = client.entitlement(account, "api")
     return entitlement.used, entitlement.held
@@ -169,7 +174,6 @@ async def test_a_block_outlasts_a_task_that_hands_it_over(client, server, monkey
     assert balance(client, "handed over") == (3, 0)
 
 
-def test_a_collection_waits_a_hundred_times_as_long_as_the_last_one_took(monkeypatch):
+def test_a_collection_waits_a_hundred_times_as_long_as_the_last_one_took():
     times_ns = iter([1_000, 1_010, 1_999, 2_000, 2_010])
-    monkeypatch.setattr(hosts._process, "next_collection_ns", 0)
     assert [hosts.collect_garbage(times_ns.__next__) for _ in range(3)] == [True, False, True]
