@@ -29,6 +29,7 @@ from tallymark import (
     OutboxFullError,
     Reason,
     UnavailableError,
+    hosts,
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
@@ -359,6 +360,28 @@ async def test_closing_settles_the_blocks_that_still_run(client, server):
     await job.__aexit__(None, None, None)
     entitlement = client.entitlement("open", "api")
     assert (entitlement.used, entitlement.held) == (5, 0)
+
+
+def test_an_interrupt_before_a_blocking_block_begins_holds_nothing(client, server, monkeypatch):
+    class InterruptedLatch:
+        """Interrupts its caller after the call has returned on the client's thread."""
+
+        def __init__(self):
+            monkeypatch.undo()
+            latch = hosts.new_latch()
+            self._wait, self.release = latch.acquire, latch.release
+
+        def acquire(self):
+            self._wait()
+            raise KeyboardInterrupt
+
+    with Client(server) as found:
+        block = found.reserve("never begun", "api", 100)
+        monkeypatch.setattr(hosts, "new_latch", InterruptedLatch)
+        with pytest.raises(KeyboardInterrupt):
+            block.__enter__()
+        found.flush()
+        assert client.entitlement("never begun", "api").held == 0
 
 
 def test_an_interrupt_at_the_end_of_a_blocking_block_loses_nothing(client, server, monkeypatch):

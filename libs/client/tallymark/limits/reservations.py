@@ -103,10 +103,12 @@ class AsyncReservation:
         self._follow_caller()
         return self
 
-    async def _enter(self) -> None:
+    async def _enter(self) -> Self:
+        """Reserve. A blocking client ends the returned block if its caller was interrupted meanwhile."""
         answer = await self._hold()
         self.left, self.expires_at = answer.left, answer.resets_at
         self._blocks[self] = None
+        return self
 
     def _follow_caller(self) -> None:
         """Watch the caller's task, because Starlette leaves a stream's generator, with its block, to the garbage collector."""
