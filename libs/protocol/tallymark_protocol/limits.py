@@ -25,7 +25,9 @@ REFUSALS_MAX = 10  # of an account and a feature, that a leader remembers
 REFUSED_ACCOUNTS_MAX = 4_096  # of a partition, whose refusals a leader remembers; each feature counts
 FEATURES_MAX = 1_000  # of a cluster
 PLANS_MAX = 200  # of a cluster
-PLAN_VERSIONS_MAX = 2_000  # of all plans of a cluster
+# Earlier versions of all plans of a cluster. Beyond either limit, versions without subscribers are removed.
+PLAN_VERSIONS_MAX = 2_000
+PLAN_VERSIONS_BYTES_MAX = 2 * 1024 * 1024
 PLAN_FEATURES_MAX = 50  # of a plan, and overrides of a subscription
 PLAN_PRICES_MAX = 100  # Stripe prices of a plan
 PLAN_DAYS_MAX = 3_650  # of a trial, and for which a pack is valid

@@ -1,17 +1,20 @@
 """Creates, updates, lists and deletes plans, with transactions on the coordinator keys `plans/<code>/<version>`.
 
-Versions are never removed: a deletion is a version too. The transaction that changes the default plan also writes its allowances
-into the features' records, from which the stores take every default allowance (ADR 37).
+A deletion is a version too, and a plan's highest version is never removed, so no number is issued twice.
+Beyond the limits on earlier versions, a change removes some that have no subscribers. Bills don't need them:
+a store keeps the versions that its timelines name. The transaction that changes the default plan also writes
+its allowances into the features' records, from which the stores take every default allowance (ADR 37).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
 
-from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
+from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import DefaultPlan, encode_feature
 from tallymark_protocol.definitions.plans import (
@@ -41,9 +44,19 @@ from tallymark_protocol.model import Allowance, Plan
 from tallymark_runtime.catalogs.plans import PLANS_VERSION, PlanVersions, plan_key, read_plans, unknown_plan
 from tallymark_runtime.cluster.late_changes import changed
 from tallymark_runtime.cluster.records import feature_key, feature_of
-from tallymark_runtime.coordinator.port import Compare, Coordinator, Get, KeyValue, Operation, Put, unchanged
+from tallymark_runtime.coordinator.port import (
+    Compare,
+    Coordinator,
+    Delete,
+    Get,
+    KeyValue,
+    Operation,
+    Put,
+    unchanged,
+)
 
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
+_REMOVED_MAX: Final = 16  # versions in one transaction, beside the default allowances of two versions
 
 
 class PlanAdmin:
@@ -107,7 +120,7 @@ class PlanAdmin:
         else:
             plan = call.plan
             _check_beside_others(plan, old, known, must_name_version=isinstance(call, PlanUpdate))
-        plan = msgspec.structs.replace(plan, version=len(known.versions(code)) + 1)
+        plan = msgspec.structs.replace(plan, version=known.last_version(code) + 1)
         features = await self._features(plan, old)
         if isinstance(call, PlanPreview):
             return plan
@@ -118,12 +131,44 @@ class PlanAdmin:
             Put(plan_key(code, plan.version), msgspec.msgpack.encode(record)),
             Put(PLANS_VERSION, b""),
             *defaults,
+            *(await self._removals(known) if known.last_version(code) else ()),
         ]
         conditions: list[Compare] = [known.condition, *map(unchanged, features.values())]
         result = await self._coordinator.txn(conditions, changes)
         if result.succeeded and defaults:
             self.features_revision = result.revision
         return plan if result.succeeded else None
+
+    async def _removals(self, known: PlanVersions) -> list[Delete]:
+        """Return the removals that make room for one more earlier version. The largest plans lose their oldest."""
+        earlier = known.earlier()
+        sizes = Counter[str]()
+        for (code, _), item in earlier.items():
+            sizes[code] += len(item.value)
+        excess = len(earlier) + 1 - limits.PLAN_VERSIONS_MAX
+        excess_bytes = sizes.total() - limits.PLAN_VERSIONS_BYTES_MAX
+        if excess <= 0 and excess_bytes <= 0:
+            return []
+        try:
+            await check_nodes(
+                self._coordinator, lambda node: node.knows_version_gaps, "keeps every version", ["ingest"]
+            )
+        except OlderReleaseError:
+            if excess > 0:
+                raise
+            return []
+        counts = await self._subscribers()
+        unused = [(code, version) for code, version in earlier if version not in counts.get(code, {})]
+        if excess > len(unused):
+            raise _invalid(
+                f"{limits.PLAN_VERSIONS_MAX:,} earlier versions of plans have subscribers: migrate some of them first"
+            )
+        removals: list[Delete] = []
+        for key in sorted(unused, key=lambda key: -sizes[key[0]])[:_REMOVED_MAX]:
+            if len(removals) < excess or excess_bytes > 0:
+                removals.append(Delete(earlier[key].key))
+                excess_bytes -= len(earlier[key].value)
+        return removals
 
     async def _check_unused(self, plan: Plan, version: int) -> None:
         if version != plan.version:
@@ -159,10 +204,8 @@ def _check_beside_others(
         )
     if old is not None and (old.plan.kind, old.plan.group) != (plan.kind, plan.group):
         raise _invalid("the kind and the group of a plan can't change: create another plan")
-    if len(others) >= limits.PLANS_MAX or known.count >= limits.PLAN_VERSIONS_MAX:
-        raise _invalid(
-            f"a cluster has at most {limits.PLANS_MAX} plans, with {limits.PLAN_VERSIONS_MAX:,} versions in all"
-        )
+    if len(others) >= limits.PLANS_MAX:
+        raise _invalid(f"a cluster has at most {limits.PLANS_MAX} plans")
     for other in others:
         if plan.default and other.default:
             raise _invalid(f"{other.code!r} is the default plan already: update it with default=False first")

@@ -82,7 +82,8 @@ class SubscriptionCalls:
         check_name(call.plan, "the plan code")
         known = await read_plans(self._coordinator, call.plan)
         if not isinstance(call, Subscribe | MigrationStep):
-            if not known.count:  # a subscription may have outrun its plan's deletion, so deleted plans count
+            # A subscription may have outrun its plan's deletion, so deleted plans count.
+            if not known.last_version(call.plan):
                 raise unknown_plan(call.plan)
             return None
         record = known.find(call.plan, call.version)

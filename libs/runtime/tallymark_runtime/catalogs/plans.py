@@ -25,36 +25,48 @@ def unknown_plan(code: str) -> NotFoundError:
 
 
 class PlanVersions:
-    """The versions of plans, given their keys in order.
+    """The stored versions of plans. A plan's version numbers may have gaps, and its highest version is always stored.
 
     Attributes:
         condition: holds while no plan has changed, if the keys are those of all plans.
-        count: of versions.
     """
 
     def __init__(self, items: Sequence[KeyValue]) -> None:
         self.condition: Compare = absent(PLANS_VERSION)
-        self.count = 0
-        self._items: dict[str, list[KeyValue]] = {}
-        for item in items:
+        self._items: dict[str, dict[int, KeyValue]] = {}  # by code, and by version in ascending order
+        for item in sorted(items, key=lambda item: len(item.key)):  # a longer number is a higher one
             if item.key == PLANS_VERSION:
                 self.condition = unchanged(item)
             else:
-                self._items.setdefault(item.key.split(b"/")[1].decode(), []).append(item)
-                self.count += 1
+                _, code, version = item.key.split(b"/")
+                self._items.setdefault(code.decode(), {})[int(version)] = item
 
     def versions(self, code: str) -> list[PlanRecord]:
-        """Return all versions of a plan, deletions included."""
-        return [decode_value(PlanRecord, item) for item in self._items.get(code, ())]
+        """Return the stored versions of a plan, deletions included."""
+        return [decode_value(PlanRecord, item) for item in self._items.get(code, {}).values()]
+
+    def last_version(self, code: str) -> int:
+        """Return the highest version number that a plan has had; 0 if no plan has ever had the code."""
+        return next(reversed(self._items.get(code, {})), 0)
 
     def current(self, code: str) -> PlanRecord | None:
         """Return the current version of a plan; None if there is no such plan."""
-        record = decode_value(PlanRecord, self._items[code][-1]) if code in self._items else None
-        return None if record is None or record.deleted else record
+        if code not in self._items:
+            return None
+        record = decode_value(PlanRecord, self._items[code][self.last_version(code)])
+        return None if record.deleted else record
 
     def all_current(self) -> list[PlanRecord]:
         """Return the current version of each plan, by code."""
         return [record for record in map(self.current, sorted(self._items)) if record is not None]
+
+    def earlier(self) -> dict[tuple[str, int], KeyValue]:
+        """Return by code and version the keys of all versions but each plan's highest, each plan's oldest first."""
+        return {
+            (code, version): item
+            for code, items in self._items.items()
+            for version, item in list(items.items())[:-1]
+        }
 
     def find(self, code: str, version: int | None) -> PlanRecord:
         """Return a version of a plan, by default the current one. Raises NotFoundError."""
@@ -63,8 +75,8 @@ class PlanVersions:
             raise unknown_plan(code)
         if version is None or version == current.plan.version:
             return current
-        if 1 <= version < current.plan.version:
-            record = decode_value(PlanRecord, self._items[code][version - 1])
+        if (item := self._items[code].get(version)) is not None:
+            record = decode_value(PlanRecord, item)
             if not record.deleted and (record.plan.kind, record.plan.group) == (
                 current.plan.kind,
                 current.plan.group,

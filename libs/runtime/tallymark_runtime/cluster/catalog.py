@@ -311,6 +311,7 @@ async def register(
             knows_amounts=True,
             knows_moves=True,
             knows_operations=True,
+            knows_version_gaps=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

@@ -78,6 +78,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_amounts: bool = False  # whether its release knows minima, averages and amounts over time
     knows_moves: bool = False  # whether its release stops for a move to more partitions
     knows_operations: bool = False  # whether its release runs operations, and voids events at the leader
+    knows_version_gaps: bool = False  # whether its release reads plans whose version numbers have gaps
 
 
 class Units(msgspec.Struct, frozen=True):
