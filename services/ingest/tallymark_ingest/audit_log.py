@@ -15,21 +15,30 @@ from typing import Final
 
 import msgspec
 
-from tallymark_ingest.account_names import AccountNames
+from tallymark_ingest.account_names import AccountNames, Ask
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import (
     InvalidRequestError,
+    NotFoundError,
     TallymarkError,
     erased_account,
     error_from_wire,
     to_wire,
 )
-from tallymark_protocol.messages import AuditEntry, AuditList, AuditPage, EventsResult, StoreEvents
+from tallymark_protocol.messages import (
+    AuditEntry,
+    AuditList,
+    AuditPage,
+    EventRecord,
+    EventsResult,
+    StoreEvents,
+)
 from tallymark_protocol.model import Event
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.access import Right, hide_others
-from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_protocol.values.identifiers import check_account_id, encode_event_id, partition_of
 from tallymark_runtime.catalogs.erasures import erasure_key
 from tallymark_runtime.catalogs.operations import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
 from tallymark_runtime.cluster.epochs import read_base
@@ -46,6 +55,9 @@ _MOVE_RETRY_S: Final = 5.0
 _WINDOW_NS: Final = 2 * limits.TIME_FUTURE_NS_MAX  # the first range of time that a list reads
 _WINDOW_EVENTS: Final = 2 * limits.AUDIT_PAGE_MAX  # of a partition; a range with more is narrowed
 _WIDER: Final = 8
+_REPEATED_NS: Final = (
+    7 * DAY_NS
+)  # for which a repeated grant stores the entry that its first attempt has left out
 _OTHER_KEY: Final = "(another key)"
 
 
@@ -59,6 +71,7 @@ class AuditLog:
         partition_count: of the cluster.
         catalog: has the coordinator's entries.
         accounts: asks leaders, and knows the names of accounts.
+        ask_leader: asks a leader once, also where no call is running.
         store: stores events. Raises TallymarkError.
         is_known: returns whether every node's release knows the audit log; until then no entry becomes an event.
     """
@@ -71,6 +84,7 @@ class AuditLog:
         partition_count: int,
         catalog: OperationCatalog,
         accounts: AccountNames,
+        ask_leader: Ask,
         store: Callable[[Sequence[Event]], Awaitable[None]],
         is_known: Callable[[], bool],
     ) -> None:
@@ -81,6 +95,7 @@ class AuditLog:
         self._partition_count = partition_count
         self._catalog = catalog
         self._accounts = accounts
+        self._ask_leader = ask_leader
         self._store = store
         self._revision = 0  # of the metric; 0: not read yet
         self._moving: asyncio.Task[None] | None = None
@@ -113,6 +128,46 @@ class AuditLog:
             await self._store(
                 [audit.event_of(audit.finished(entry, entry.requested_ns)) for entry in entries]
             )
+
+    async def unstored(self, entry: AuditEntry, event_id: bytes) -> AuditEntry | None:
+        """Return the entry for a repeated grant, whose event has an id; None if an earlier attempt has stored it.
+
+        Raises:
+            TallymarkError: the leader can't be asked.
+        """
+        (account,), (code,), ahead_ns = entry.accounts, entry.metrics, limits.TIME_FUTURE_NS_MAX
+        partition, now_ns = partition_of(account, self._partition_count), self._clock.now_ns()
+        recent = StoreEvents(
+            partition,
+            account,
+            audit.AUDIT_CODE,
+            max(now_ns - _REPEATED_NS, 0),
+            now_ns + ahead_ns,
+            limit=_WINDOW_EVENTS,
+        )
+
+        async def read(**fields: object) -> list[EventRecord]:
+            try:
+                found: EventsResult = await self._ask_leader(
+                    partition, msgspec.structs.replace(recent, **fields), EventsResult
+                )
+            except (InvalidRequestError, NotFoundError):  # the account is erased, or the feature deleted
+                return []
+            return found.events
+
+        await self.open()
+        if await read(event_ids=[encode_event_id(entry.name)]):
+            return None
+        for grant in await read(metric_code=code, event_ids=[event_id]):
+            # A gateway of an earlier release names the entry after its chunk.
+            stored_ns = grant.append_time_ns
+            around = await read(
+                from_offset=grant.offset, start_ns=max(stored_ns - ahead_ns, 0), end_ns=stored_ns + ahead_ns
+            )
+            others = filter(None, (audit.entry_in(event.properties) for event in around))
+            if all((one.metrics, one.subject) != (entry.metrics, entry.subject) for one in others):
+                return msgspec.structs.replace(entry, requested_ns=stored_ns)
+        return None
 
     def trim(self) -> None:
         """Begin to turn the coordinator's oldest entries into events, if it has too many."""

@@ -1,7 +1,7 @@
 """Writes audit log entries for changes sent as events: grants, and the copies with which released SDKs void an event.
 
 The caller gets its receipt once the entries are stored. A retried chunk gets the same receipt, and its entries get the same
-names.
+names. A grant that comes again in another chunk is a duplicate, which stores the entry if the first attempt didn't get that far.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from tallymark_protocol.chunks.single_events import positions_of, read_event
 from tallymark_protocol.definitions.features import UNLIMITED, Terms, terms_of
 from tallymark_protocol.definitions.loads import is_part, part_prefix
 from tallymark_protocol.definitions.voids import AMENDED, PLACE, REASON
-from tallymark_protocol.errors import RemoteProtocolError, TallymarkError, UnavailableError
-from tallymark_protocol.messages import AuditEntry, FrameType, Receipt
+from tallymark_protocol.errors import Reason, RemoteProtocolError, TallymarkError, UnavailableError
+from tallymark_protocol.messages import AuditEntry, EventOutcome, FrameType, Receipt
 from tallymark_protocol.metric_kinds import INTERNAL_PREFIX, MetricKind, kind_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.values.identifiers import decode_event_id, partition_of, text_of_event_id
 from tallymark_protocol.values.scale import in_units
 from tallymark_protocol.wire.codec import decode
-from tallymark_runtime.cluster.records import METRICS, decimals_of, metric_key, units_key
+from tallymark_runtime.cluster.records import METRICS, decimals_of, metric_key, metric_of, units_key
 from tallymark_runtime.coordinator import Coordinator, Get
-from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.audited_changes import Actor, name_of
 from tallymark_runtime.server.frame_server import ServerConnection
 from tallymark_runtime.system.clock import Clock
 
@@ -39,6 +39,7 @@ OWN_CODE: Final = INTERNAL_PREFIX.encode()
 # A chunk without `OWN_CODE` below this position has no such change.
 CODES_END: Final = layout.CHUNK_HEADER_BYTES + limits.CHUNK_METRICS_MAX * (4 + limits.METRIC_CODE_BYTES_MAX)
 _AT_ONCE: Final = 500  # entries; the gateway's other callers wait while Python makes them
+_REPEATS: Final = frozenset({Reason.DUPLICATE, Reason.GRANTED_BEFORE})
 _PLACE: Final = PLACE.encode()
 
 
@@ -112,7 +113,9 @@ class _Receiver:
         self._producer, self._sequence = layout.CHUNK_HEADER.unpack_from(body)[4:6]
         self._actor = actor
         self._changes = changes
-        self._decimals: dict[str, int] = {}  # by the metric of grants
+        self._metrics: dict[
+            str, tuple[int, int]
+        ] = {}  # by the code of a metric of grants, its uid and decimals
         self._owners: dict[str, list[str]] = {}  # by the part for copies its metric
 
     def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:
@@ -131,17 +134,16 @@ class _Receiver:
 
     async def _store_and_respond(self, request_id: int, kind: int, body: bytes) -> None:
         receipt, now_ns = decode(Receipt, body), self._chunks.clock.now_ns()
-        unstored = {outcome.index for outcome in receipt.outcomes if not outcome.is_stored}
+        unstored = {outcome.index: outcome for outcome in receipt.outcomes if not outcome.is_stored}
         failed = {failure.partition for failure in receipt.failures}
         try:
             while changes := list(itertools.islice(self._changes, _AT_ONCE)):
-                stored = [
-                    one for one in changes
-                    if one.position not in unstored and partition_of(one.account, receipt.partition_count) not in failed
-                ]  # fmt: skip
-                await self._chunks.log.add(
-                    [await self._entry_of(one, now_ns + one.position) for one in stored]
-                )
+                entries = [
+                    await self._due_entry(one, unstored.get(one.position), now_ns + one.position)
+                    for one in changes
+                    if partition_of(one.account, receipt.partition_count) not in failed
+                ]
+                await self._chunks.log.add(filter(None, entries))
                 await asyncio.sleep(0)
         except TallymarkError as error:
             message = f"the events are stored, but their audit log entries are not: {error.message}"
@@ -149,29 +151,43 @@ class _Receiver:
         else:
             self._connection.respond(request_id, kind, body)
 
+    async def _due_entry(
+        self, change: _Change, outcome: EventOutcome | None, now_ns: int
+    ) -> AuditEntry | None:
+        """Return the entry to store for an event, if any. Only an event that wasn't stored has an outcome."""
+        if outcome is None:
+            return await self._entry_of(change, now_ns)
+        if outcome.reason in _REPEATS and change.terms is not None and change.id:
+            return await self._chunks.log.unstored(await self._entry_of(change, now_ns), change.id)
+        return None
+
     async def _entry_of(self, change: _Change, now_ns: int) -> AuditEntry:
+        name = ""
         if change.terms is None:
             kind = "amend" if AMENDED in change.properties else "void"
             metrics, subject = await self._owner_of(change.code), f"the event at {change.properties[PLACE]}"
         else:
             kind = "grant_change" if change.terms.changes else "grant"
-            metrics, subject = (
-                [change.code],
-                _described(change.id, change.terms, await self._decimals_of(change.code)),
-            )
-        name = f"{kind}-{self._producer:016x}-{self._sequence}-{change.position}"
+            uid, decimals = await self._metric(change.code)
+            metrics, subject = [change.code], _described(change.id, change.terms, decimals)
+            name = name_of(kind, [change.account, uid, change.id]) if change.id else ""
+        name = name or f"{kind}-{self._producer:016x}-{self._sequence}-{change.position}"
         reason = change.properties.get(REASON, "")
         return self._actor.entry(
             name, kind, now_ns, accounts=[change.account], metrics=metrics, subject=subject, reason=reason
         )
 
-    async def _decimals_of(self, code: str) -> int:
-        if code not in self._decimals:
+    async def _metric(self, code: str) -> tuple[int, int]:
+        if code not in self._metrics:
             metrics, units = (
                 await self._chunks.coordinator.txn([], [Get(metric_key(code)), Get(units_key(code))])
             ).results
-            self._decimals[code] = (decimals_of(metrics[0], next(iter(units), None)) or 0) if metrics else 0
-        return self._decimals[code]
+            self._metrics[code] = (
+                (metric_of(metrics[0]).uid, decimals_of(metrics[0], next(iter(units), None)) or 0)
+                if metrics
+                else (0, 0)
+            )
+        return self._metrics[code]
 
     async def _owner_of(self, part: str) -> list[str]:
         if part not in self._owners:

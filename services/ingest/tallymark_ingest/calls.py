@@ -32,7 +32,7 @@ from tallymark_ingest.moved_credits import MovedCredits
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
 from tallymark_ingest.operations.runner import Runner
-from tallymark_ingest.passed_changes import entry_for
+from tallymark_ingest.passed_changes import entry_for, pass_with_entry
 from tallymark_ingest.plan_admin import PlanAdmin
 from tallymark_ingest.refunds import refund
 from tallymark_ingest.share_calls import ShareCalls
@@ -44,9 +44,9 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkE
 from tallymark_protocol.messages import (
     AdjustmentList,
     AdjustmentsPage,
+    AuditEntry,
     AuditList,
     BeginsResult,
-    BillingSet,
     BillsCall,
     BillsPage,
     BillsReview,
@@ -151,6 +151,7 @@ if TYPE_CHECKING:
     from tallymark_ingest.config import ServerConfig
 
 T = TypeVar("T")
+A = TypeVar("A", bound=Message)
 
 ASK_S: Final = 2.0  # how long a leader may take to answer a question
 
@@ -228,6 +229,7 @@ class GatewayCalls:
             config.partition_count,
             self.runner.catalog,
             self._accounts,
+            self._ask_within,
             store_events,
             stores.nodes.all_know_operations,
         )
@@ -245,7 +247,6 @@ class GatewayCalls:
         )
         self._single_changes = SingleChanges(
             clock,
-            rng,
             config.partition_count,
             self._ask_leader,
             self._loads,
@@ -346,9 +347,7 @@ class GatewayCalls:
         if isinstance(call, CorrectionCall):
             return await self._pass_correction_on(connection, call)
         if isinstance(call, FeatureUsageCall):
-            found = await self._feature_usage.answer(call)
-            if isinstance(call, BillingSet):
-                await self._audit(connection, call, found)
+            found = await self._with_entry(connection, call, partial(self._feature_usage.answer, call))
             is_hidden = isinstance(found, RefusalsResult) and not covers_feature(
                 self._grants(connection), found.feature
             )
@@ -392,13 +391,12 @@ class GatewayCalls:
     async def _answer_subscription_call(
         self, connection: ServerConnection, call: SubscriptionCall
     ) -> Message:
-        found = await self._subscriptions.answer(call)
+        found = await self._with_entry(connection, call, partial(self._subscriptions.answer, call))
         if isinstance(found, EntitlementsResult):
             grants = self._grants(connection)
             return EntitlementsResult(
                 {code: one for code, one in found.features.items() if covers_feature(grants, code)}
             )
-        await self._audit(connection, call, found)
         return found
 
     async def _answer_cap_call(self, connection: ServerConnection, call: CapCall) -> CapsResult:
@@ -409,8 +407,11 @@ class GatewayCalls:
         check_cap_call(call)
         if isinstance(call, CapSet) and grants.is_customer:
             call = msgspec.structs.replace(call, by_customer=True)
-        found = await self._ask_leader(partition, StoreCaps(partition, call), CapsResult)
-        await self._audit(connection, call, found)
+        found = await self._with_entry(
+            connection,
+            call,
+            lambda entry: self._ask_leader(partition, StoreCaps(partition, call, entry), CapsResult),
+        )
         if Right.READ not in grants.rights:  # the answer has the account's usage
             return CapsResult([], found.is_new)
         return CapsResult([info for info in found.caps if covers_feature(grants, info.feature)], found.is_new)
@@ -499,7 +500,7 @@ class GatewayCalls:
             self._grants(connection).metrics,
             joins,
         )
-        found = await ask()
+        found = await self._with_entry(connection, call, lambda _: ask())
         if isinstance(call, AdjustmentList) and isinstance(found, AdjustmentsPage):
             return await self._adjustments(call, found, ask, joins)
         if type(call) is CorrectionPreview and isinstance(found, CorrectionEffect):
@@ -514,7 +515,6 @@ class GatewayCalls:
         if isinstance(call, CorrectionList) and isinstance(found, CorrectionsPage):
             is_step = self.actor_of(connection).is_operation
             return found if is_step else await self._operations.with_unfinished(call.metric_code, found)
-        await self._audit(connection, call, found)
         return found
 
     async def _adjustments(
@@ -532,11 +532,12 @@ class GatewayCalls:
             assert isinstance(found, AdjustmentsPage), "adjustments are listed"
         return await self._joins.with_payers(found, joins) if is_joined and call.account_id is None else found
 
-    async def _audit(self, connection: ServerConnection, call: Call, answer: Message) -> None:
-        """Store the entry for a change that a leader has made, if it needs one."""
-        entry = entry_for(call, answer, self.actor_of(connection), self._clock.now_ns())
-        if entry is not None:
-            await self.audit_log.add([entry])
+    async def _with_entry(
+        self, connection: ServerConnection, call: Call, ask: Callable[[AuditEntry | None], Awaitable[A]]
+    ) -> A:
+        """Pass a call on to a leader, with the entry that its change gets."""
+        entry = entry_for(call, self.actor_of(connection), self._clock.now_ns())
+        return await pass_with_entry(self.audit_log, entry, ask)
 
     async def _tell_stores(self, question: StoreSources) -> None:
         """Wait until every store knows the sources of metrics, or the features, by which it counts the next events.
@@ -616,12 +617,15 @@ class GatewayCalls:
         )
 
     async def _ask_leader(self, partition: int, question: Call, kind: type[T]) -> T:
-        """Ask a partition's leader once. Raises TallymarkError."""
+        """Ask a partition's leader once, within the time of the running call. Raises TallymarkError."""
+        left_s = less_margin(call_deadline() - asyncio.get_running_loop().time())
+        return await self._ask_within(partition, question, kind, left_s)
+
+    async def _ask_within(self, partition: int, question: Call, kind: type[T], left_s: float = ASK_S) -> T:
         peer = self._stores.get(self._stores.leaders.address(partition))
         if peer is None:
             self._stores.doubt()
             raise UnavailableError(f"partition {partition} has no leader")
-        left_s = less_margin(call_deadline() - asyncio.get_running_loop().time())
         try:
             return await peer.call(question, kind, timeout_s=max(min(left_s, ASK_S), 0.001))
         except TallymarkError as error:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
+    AuditEntry,
     BillingGet,
     BillingMonths,
     BillingResult,
@@ -49,8 +50,8 @@ class FeatureUsageCalls:
         self._ask_leader = ask_leader
         self._checked_until_ns = 0
 
-    async def answer(self, call: FeatureUsageCall) -> Message:
-        """Return the leader's answer.
+    async def answer(self, call: FeatureUsageCall, entry: AuditEntry | None = None) -> Message:
+        """Return the leader's answer. The leader stores `entry` with the call's change.
 
         Raises:
             InvalidRequestError: there is no such account or partition.
@@ -68,6 +69,6 @@ class FeatureUsageCalls:
             )
             self._checked_until_ns = self._clock.monotonic_ns() + _CHECKED_NS
         found: Message = await self._ask_leader(
-            partition, StoreFeatureUsage(partition, call), _ANSWERS.get(type(call), MonthsPage)
+            partition, StoreFeatureUsage(partition, call, entry), _ANSWERS.get(type(call), MonthsPage)
         )
         return found

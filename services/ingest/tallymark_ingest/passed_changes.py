@@ -1,14 +1,17 @@
-"""Builds audit log entries for calls forwarded to a leader: billing days, subscriptions, caps, and steps that released SDKs run themselves."""
+"""Builds the audit log entries of calls that a leader carries out. All attempts at a call get an entry of the same name."""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
+from tallymark_ingest.audit_log import AuditLog
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import (
     AdjustmentSettle,
+    AdjustmentsPage,
     AuditEntry,
+    BillingResult,
     BillingSet,
     Call,
     CapSet,
@@ -16,16 +19,18 @@ from tallymark_protocol.messages import (
     CorrectionApply,
     CorrectionEffect,
     CorrectionRevert,
+    EventVoid,
     Message,
     SubscriptionChange,
     SubscriptionsResult,
 )
-from tallymark_protocol.wire.codec import encode
-from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.audited_changes import Actor, name_of
+
+A = TypeVar("A", bound=Message)
 
 
-def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEntry | None:
-    """Return the entry for a call that a leader has answered; None where it needs none. Retries of a change have the same name."""
+def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
+    """Return the entry that a call gets if it changes something; None for a call that gets none."""
 
     def entry(
         kind: str,
@@ -35,7 +40,7 @@ def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEn
         subject: str,
         reason: str = "",
     ) -> AuditEntry:
-        name = f"{kind}-{hashlib.blake2b(encode([account, metrics, identity]), digest_size=8).hexdigest()}"
+        name = name_of(kind, [account, metrics, identity])
         accounts = [] if account is None else [account]
         return actor.entry(
             name, kind, now_ns, accounts=accounts, metrics=metrics, subject=subject, reason=reason
@@ -43,27 +48,48 @@ def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEn
 
     if actor.is_operation:
         return None
-    if isinstance(call, BillingSet):
-        return entry("billing_set", now_ns, call.account_id, [], f"day {call.day} in {call.zone}")
-    if isinstance(call, SubscriptionChange) and isinstance(answer, SubscriptionsResult) and answer.is_new:
-        identity = call.order if call.order.client else now_ns
+    if isinstance(call, BillingSet | SubscriptionChange | CapSet | EventVoid):
+        identity = call.order if call.order.client else [now_ns, call]
+        if isinstance(call, BillingSet):
+            return entry("billing_set", identity, call.account_id, [], f"day {call.day} in {call.zone}")
+        if isinstance(call, CapSet):
+            kind = "cap_remove" if call.cap is None else "cap_set"
+            subject = f"{call.code}, by the customer" if call.by_customer else call.code
+            return entry(kind, identity, call.account_id, [grants_metric(call.feature)], subject)
+        if isinstance(call, EventVoid):  # the leader adds the event's place as the subject
+            kind, event = "void" if call.amendment is None else "amend", call.event
+            return entry(kind, [identity, event], event.account_id, [event.metric_code], "", call.reason)
         return entry(str(call.__struct_config__.tag), identity, call.account_id, [], call.plan)
-    if isinstance(call, CapSet) and isinstance(answer, CapsResult) and answer.is_new:
-        kind, identity = (
-            "cap_remove" if call.cap is None else "cap_set",
-            call.order if call.order.client else now_ns,
-        )
-        subject = f"{call.code}, by the customer" if call.by_customer else call.code
-        return entry(kind, identity, call.account_id, [grants_metric(call.feature)], subject)
+    # Released SDKs run these steps of operations themselves.
     if isinstance(call, AdjustmentSettle):
         subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"
         return entry("settle", subject, call.account_id, [call.metric_code], subject)
-    if (
-        isinstance(call, CorrectionApply | CorrectionRevert)
-        and isinstance(answer, CorrectionEffect)
-        and answer.is_done
-    ):
+    if isinstance(call, CorrectionApply | CorrectionRevert):
         terms = call.terms
         kind, reason = ("correct", terms.reason) if isinstance(call, CorrectionApply) else ("revert", "")
         return entry(kind, terms.name, terms.choice.account_id, [terms.metric_code], terms.name, reason)
     return None
+
+
+async def pass_with_entry(
+    log: AuditLog, entry: AuditEntry | None, ask: Callable[[AuditEntry | None], Awaitable[A]]
+) -> A:
+    """Return the answer of a leader, which `ask` gives a call's entry. Store the entry if the leader's release doesn't."""
+    if entry is None or not log.is_known():
+        return await ask(None)
+    await log.open()
+    answer = await ask(entry)
+    if _lacks_entry(answer):
+        await log.add([entry])
+    return answer
+
+
+def _lacks_entry(answer: Message) -> bool:
+    match answer:
+        case SubscriptionsResult() | CapsResult():
+            return answer.is_new and not answer.is_audited
+        case BillingResult():
+            return not answer.is_audited
+        case CorrectionEffect():
+            return answer.is_done
+    return isinstance(answer, AdjustmentsPage)

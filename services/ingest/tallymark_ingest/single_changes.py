@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ from tallymark_ingest.account_names import Ask
 from tallymark_ingest.audit_log import AuditLog
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.node_releases import OlderReleaseError
+from tallymark_ingest.passed_changes import entry_for
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
@@ -28,7 +28,7 @@ from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_protocol.rules.corrections import check_reason
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
-from tallymark_runtime.server.audited_changes import Actor, new_name
+from tallymark_runtime.server.audited_changes import Actor
 from tallymark_runtime.system.clock import Clock
 
 _ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
@@ -39,7 +39,6 @@ class SingleChanges:
 
     Args:
         clock: stamps entries of the audit log.
-        rng: names them.
         partition_count: of the cluster.
         ask_leader: asks a partition's leader once.
         loads: knows the second metrics, and lets a metric have voided events.
@@ -50,7 +49,6 @@ class SingleChanges:
     def __init__(
         self,
         clock: Clock,
-        rng: random.Random,
         partition_count: int,
         ask_leader: Ask,
         loads: LoadAdmin,
@@ -58,7 +56,6 @@ class SingleChanges:
         commit: Callable[[int], Awaitable[object]],
     ) -> None:
         self._clock = clock
-        self._rng = rng
         self._partition_count = partition_count
         self._ask_leader = ask_leader
         self._loads = loads
@@ -110,17 +107,12 @@ class SingleChanges:
         raise UnavailableError("the metrics of this event keep changing: call again")
 
     async def _prepared(self, asked: StoreVoid, call: EventVoid, actor: Actor) -> StoreVoid:
-        account, code = call.event.account_id, call.event.metric_code
+        code = call.event.metric_code
         check_reason(call.reason)
         _check_changeable(code)
         if call.amendment is not None and call.amendment.factor is not None:
             raise InvalidRequestError("a single event is amended to a value, and not by a factor")
-        kind, entry = "void" if call.amendment is None else "amend", None
-        if not actor.is_operation:
-            name = new_name(kind, self._rng)
-            entry = actor.entry(
-                name, kind, self._clock.now_ns(), accounts=[account], metrics=[code], reason=call.reason
-            )
+        entry = entry_for(call, actor, self._clock.now_ns())
         return StoreVoid(asked.partition, call, list(await self._loads.second_metrics(code)), entry)
 
     async def _ask(self, question: StoreVoid | StoreLevel, kind: type[Any]) -> Any:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from tallymark_protocol.definitions.plans import PlanRecord, check_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
+    AuditEntry,
     Call,
     EntitlementList,
     EntitlementsResult,
@@ -50,8 +51,8 @@ class SubscriptionCalls:
         self._partition_count = partition_count
         self._ask_leader = ask_leader
 
-    async def answer(self, call: SubscriptionCall) -> Message:
-        """Return the leader's answer.
+    async def answer(self, call: SubscriptionCall, entry: AuditEntry | None = None) -> Message:
+        """Return the leader's answer. The leader stores `entry` with the call's change.
 
         Raises:
             InvalidRequestError: the call is invalid; the message says why.
@@ -68,7 +69,7 @@ class SubscriptionCalls:
                 raise InvalidRequestError(f"there is no page {call.cursor} of partition {partition}")
         else:
             partition = partition_of(check_account_id(call.account_id), self._partition_count)
-        asked = StoreSubscriptions(partition, call, await self._plan_of(call))
+        asked = StoreSubscriptions(partition, call, await self._plan_of(call), entry)
         found: Message = await self._ask_leader(
             partition, asked, _ANSWERS.get(type(call), SubscriptionsResult)
         )

@@ -311,7 +311,7 @@ def compose(
             StatusCalls(store, checkpointer, pins, opened.disk, node_id=config.node_id, offload=offload),
             backups,
             definitions.sources,
-            EntitlementCalls(store, lease, recounts, reads, corrections),
+            EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
             WithdrawalCalls(store, ports.rng),
             corrections,
             ErasureCalls(store, *erasures, purger, partition_count=partition_count),

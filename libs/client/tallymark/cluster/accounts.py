@@ -80,7 +80,8 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
             )
         terms = check_billing_day(day), time_zone, None if since is None else local_period(since, since)
         number = await self._client.account_number(account, timeout=timeout, registers=True)
-        return billing_of(await self._call(BillingSet(number, *terms), BillingResult, timeout))
+        call = BillingSet(number, *terms, self._client._next_order())
+        return billing_of(await self._call(call, BillingResult, timeout))
 
     async def billing(
         self, account: Account, *, at: Instant | None = None, timeout: float | None = None

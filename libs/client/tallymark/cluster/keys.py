@@ -158,7 +158,7 @@ class AsyncKeys:
 
         Existing tokens stay valid until they expire, unless `ends_earlier` is True, which invalidates them.
         """
-        await self._call(KeyRenewTokens(bool(ends_earlier)), KeysResult, timeout)
+        await self._call(KeyRenewTokens(bool(ends_earlier), self._client._next_order()), KeysResult, timeout)
 
 
 def _seconds(given: Seconds) -> float:

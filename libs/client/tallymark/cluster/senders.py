@@ -209,7 +209,7 @@ class AsyncSenders:
             NotFoundError: no sender has this id.
         """
         since = 0 if start is None else instant_of_argument(start)
-        return await self._change(SenderResume(sender_id, since), timeout)
+        return await self._change(SenderResume(sender_id, since, order=self._client._next_order()), timeout)
 
     async def delete(self, sender_id: str, *, timeout: float | None = None) -> None:
         """Delete a sender. Its report log remains as a record of what was reported.

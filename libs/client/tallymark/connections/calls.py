@@ -54,7 +54,7 @@ class AsyncCalls:
         bool  # whether a call needs no `connect` before it: after a fork, or with tracked events
     )
     _readers: set[Follower]  # of the open subscriptions
-    _order = CallOrder()  # of the last void or level
+    _order = CallOrder()  # of the last change that has one
 
     def _open(self) -> None:
         """Start connecting, on the running loop."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.single_changes import CallOrder
 from tallymark_protocol.model import Cap
@@ -61,6 +62,7 @@ class CapsResult(Message, frozen=True):
 
     caps: list[CapInfo]
     is_new: bool = False  # whether a CapSet, or an earlier attempt at it, has changed something
+    is_audited: bool = False  # as in SubscriptionsResult
 
 
 CapCall = CapSet | CapList
@@ -71,3 +73,4 @@ class StoreCaps(Message, frozen=True, tag="store_caps"):
 
     partition: int
     call: CapCall
+    audit: AuditEntry | None = None  # as in StoreSubscriptions

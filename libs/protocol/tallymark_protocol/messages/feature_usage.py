@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.single_changes import CallOrder
 from tallymark_protocol.periods.names import PeriodSpec
 
 
@@ -20,6 +22,7 @@ class BillingSet(Message, frozen=True, tag="billing_set"):
     day: int
     zone: str
     since: PeriodSpec | None = None  # begins when the account's first billing does; None: now
+    order: CallOrder = CallOrder()
 
 
 class BillingResult(Message, frozen=True):
@@ -31,6 +34,7 @@ class BillingResult(Message, frozen=True):
     end_ns: int = 0
     next_day: int = 0  # the newest one, which may hold from a later month on
     next_zone: str = ""
+    is_audited: bool = False  # as in SubscriptionsResult
 
 
 class BillingMonths(Message, frozen=True, tag="billing_months"):
@@ -114,3 +118,4 @@ class StoreFeatureUsage(Message, frozen=True, tag="store_books"):
 
     partition: int
     call: FeatureUsageCall
+    audit: AuditEntry | None = None  # as in StoreSubscriptions

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.single_changes import CallOrder
 
 
 class KeyCreate(Message, frozen=True, tag="key_create"):
@@ -67,6 +68,7 @@ class KeyRenewTokens(Message, frozen=True, tag="key_renew_tokens"):
     """Sign customer tokens with a new secret from now on."""
 
     ends_earlier: bool = False  # whether the tokens end that earlier secrets have signed
+    order: CallOrder = CallOrder()
 
 
 class TokenResult(Message, frozen=True):

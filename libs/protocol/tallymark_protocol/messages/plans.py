@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from tallymark_protocol.definitions.plans import PlanRecord
+from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.features import EntitlementResult
 from tallymark_protocol.messages.single_changes import CallOrder
@@ -150,6 +151,7 @@ class SubscriptionsResult(Message, frozen=True):
     subject: SubscriptionInfo | None = None  # of a Subscribe: the subscription in the plan's group
     is_new: bool = False  # whether the call, or an earlier attempt at it, has changed something
     cursor: int = -1  # of the next page; -1: there is none
+    is_audited: bool = False  # whether the leader has stored the call's audit log entry, if it needs one
 
 
 class MigrationStep(Message, frozen=True, tag="migration_step"):
@@ -201,3 +203,4 @@ class StoreSubscriptions(Message, frozen=True, tag="store_subscriptions"):
     plan: PlanRecord | None = (
         None  # the version that a Subscribe or a MigrationStep names, or the current version
     )
+    audit: AuditEntry | None = None  # is stored with the change, if there is one

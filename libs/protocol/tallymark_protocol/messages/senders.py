@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.single_changes import CallOrder
 
 
 class SenderCreate(Message, frozen=True, tag="sender_create"):
@@ -39,6 +40,7 @@ class SenderResume(Message, frozen=True, tag="sender_resume"):
     sender_id: str
     start_ns: int = 0  # report no usage before that time; 0: as before
     as_of: int = 0
+    order: CallOrder = CallOrder()
 
 
 class SenderDelete(Message, frozen=True, tag="sender_delete"):

@@ -7,6 +7,7 @@ nothing.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import random
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
@@ -19,9 +20,10 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import AuditEntry, Call
 from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.access import EVERYTHING, Grants
+from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.auth.access import ACCESS, KEYS, Access, Caller, KeyRecord
 from tallymark_runtime.catalogs.joins import JOINS_VERSION
-from tallymark_runtime.catalogs.operations import OperationRecord, put_record
+from tallymark_runtime.catalogs.operations import OperationRecord, put_record, record_key
 from tallymark_runtime.catalogs.plans import PLANS
 from tallymark_runtime.cluster.records import FEATURES, LOADS, METRICS
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, Operation, Put, TxnResult
@@ -68,6 +70,11 @@ def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
 def new_name(kind: str, rng: random.Random) -> str:
     """Return a name for an entry."""
     return f"{kind}-{rng.getrandbits(64):016x}"
+
+
+def name_of(kind: str, identity: object) -> str:
+    """Return the name for the entry of a change that all attempts at the change know by an identity."""
+    return f"{kind}-{hashlib.blake2b(encode(identity), digest_size=8).hexdigest()}"
 
 
 class _Change(NamedTuple):
@@ -151,8 +158,12 @@ class AuditedCoordinator(ForwardingCoordinator):
             yield
             return
         kind, now_ns = change.kind or str(call.__struct_config__.tag), self._clock.now_ns()
+        # The retry of any other call finds its change made.
+        order = call.order if isinstance(call, messages.KeyRenewTokens | messages.SenderResume) else None
         entry = actor.entry(
-            new_name(kind, self._rng),
+            name_of(kind, [actor.key, order])
+            if order is not None and order.client
+            else new_name(kind, self._rng),
             kind,
             now_ns,
             accounts=change.accounts,
@@ -183,6 +194,13 @@ class AuditedCoordinator(ForwardingCoordinator):
         pending, change = _pending.get(), next(filter(self._intercepts, success), None)
         if change is None or pending is None or (entry := pending.entry) is None:
             return await self._inner.txn(compares, success, failure)
+        if isinstance(change, Put) and change.value:
+            read = await self._inner.txn([], [Get(record_key(entry.name)), Get(change.key)])
+            entries, items = read.results
+            if entries:  # an earlier attempt has made the change
+                return msgspec.structs.replace(read, results=[])
+            if items and items[0].value == change.value:
+                return await self._inner.txn(compares, success, failure)
         if isinstance(change, Put) and change.key.startswith(
             KEYS
         ):  # only the record has the accounts' numbers

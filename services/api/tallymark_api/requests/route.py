@@ -211,7 +211,7 @@ class Route(NamedTuple):
 
     def is_audited(self, call: Call) -> bool:
         """Return whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
-        may_change = not call.grants.rights <= {Right.READ, Right.INGEST}
+        may_change = call.grants.sets_caps or not call.grants.rights <= {Right.READ, Right.INGEST}
         return (
             bool(call.key_digest)
             and may_change

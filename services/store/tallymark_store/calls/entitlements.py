@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import random
 from contextlib import nullcontext, suppress
 from typing import Final
 
@@ -22,6 +23,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import (
+    AuditEntry,
     BillingGet,
     BillingMonths,
     BillingResult,
@@ -52,6 +54,7 @@ from tallymark_protocol.periods.boundaries import Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.call_orders import LatestCalls
@@ -81,6 +84,7 @@ class EntitlementCalls:
         recounts: of the ledger.
         reads: of its partitions.
         corrections: keeps bills from being closed meanwhile.
+        rng: for the producer id of audit log entries.
     """
 
     def __init__(
@@ -90,6 +94,7 @@ class EntitlementCalls:
         recounts: LedgerRecounts,
         reads: PartitionReads,
         corrections: CorrectionCalls,
+        rng: random.Random,
     ) -> None:
         self._corrections = corrections
         self._reads = reads
@@ -97,7 +102,8 @@ class EntitlementCalls:
         self._store = store
         self._lease = lease
         self._latest = LatestCalls()
-        self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections)
+        self._changes = AuditedChanges(store, rng)
+        self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections, self._changes)
 
     async def answer(
         self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps
@@ -116,9 +122,9 @@ class EntitlementCalls:
         if isinstance(call, StoreEntitlement):
             found = (await self._entitlements(partition, call.account_id, [call.feature]))[call.feature]
         elif isinstance(call, StoreFeatureUsage):
-            found = await self._feature_usage(partition, call.call)
+            found = await self._feature_usage(partition, call.call, call.audit)
         elif isinstance(call, StoreCaps):
-            found = await self._caps(partition, call.call)
+            found = await self._caps(partition, call.call, call.audit)
         elif isinstance(call.call, EntitlementList):
             codes = [record.feature.code for record in store.features.all()]
             found = EntitlementsResult(await self._entitlements(partition, call.call.account_id, codes))
@@ -137,16 +143,22 @@ class EntitlementCalls:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    async def _feature_usage(self, partition: Partition, call: FeatureUsageCall) -> Message:
+    async def _feature_usage(
+        self, partition: Partition, call: FeatureUsageCall, entry: AuditEntry | None
+    ) -> Message:
         match call:
             case BillingSet():
                 await self._store.features.catch_up()
+                entry = await self._changes.open(partition, entry)
                 places = range(len(partition.judged.ledger.features))
                 await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
                 async with nullcontext() if call.since is None else self._corrections.turn(partition):
                     await self._store.wait_applied(partition)
-                    self._set_billing(self._store.appends.leading(partition.partition), call)
-                return self._billing(partition, call.account_id)
+                    leading = self._store.appends.leading(partition.partition)
+                    if not self._changes.is_made(leading, entry):
+                        self._set_billing(leading, call, entry)
+                found = self._billing(partition, call.account_id)
+                return msgspec.structs.replace(found, is_audited=entry is not None)
             case BillingGet():
                 return self._billing(partition, call.account_id, call.at_ns)
             case BillingMonths():
@@ -158,7 +170,7 @@ class EntitlementCalls:
 
     # ------------------------------------------------------------ billing days
 
-    def _set_billing(self, partition: Partition, call: BillingSet) -> None:
+    def _set_billing(self, partition: Partition, call: BillingSet, entry: AuditEntry | None) -> None:
         store, day, zone = self._store, check_billing_day(call.day), zone_of(call.zone)
         if partition.judged.rules.version < PLANS:
             store.raise_rules(partition)
@@ -183,7 +195,7 @@ class EntitlementCalls:
             sealing_ns=sealing_ns,
         )
         if change is not None:
-            store.control_records.append_ledger_change(partition, change)
+            self._changes.append(partition, change, entry, now_ns)
             if partition.judged.ledger.features:
                 store.bookkeeper.post(partition)
 
@@ -222,19 +234,22 @@ class EntitlementCalls:
 
     # ------------------------------------------------------------ caps
 
-    async def _caps(self, partition: Partition, call: CapCall) -> CapsResult:
+    async def _caps(self, partition: Partition, call: CapCall, entry: AuditEntry | None) -> CapsResult:
+        entry = await self._changes.open(partition, entry)
         is_all = isinstance(call, CapList) and not call.feature
         codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]
         places = [await self._place_of(partition, code) for code in codes]
         await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
-        is_new = isinstance(call, CapSet) and self._set_cap(partition, call, places[0])
+        is_new = isinstance(call, CapSet) and self._set_cap(partition, call, places[0], entry)
         asked = call if isinstance(call, CapList) else CapList(call.account_id)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         return CapsResult(
-            [info for place in places for info in cap_states(ledger, asked, place, now_ns)], is_new
+            [info for place in places for info in cap_states(ledger, asked, place, now_ns)],
+            is_new,
+            entry is not None,
         )
 
-    def _set_cap(self, partition: Partition, call: CapSet, place: int) -> bool:
+    def _set_cap(self, partition: Partition, call: CapSet, place: int, entry: AuditEntry | None) -> bool:
         """Write what a call changes; return whether it, or an earlier attempt at it, has changed anything."""
         store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
         store.raise_rules(store.appends.leading(partition.partition))
@@ -242,14 +257,15 @@ class EntitlementCalls:
             raise UnavailableError("a store in the cluster doesn't support caps yet: finish the upgrade")
         if partition.judged.erased.offset_of(call.account_id) >= 0:
             raise InvalidRequestError(f"account {call.account_id} was erased, so it has no caps")
-        return self._latest.change(
-            call.order, subject, "the cap", functools.partial(self._write_cap, partition, call, place)
+        return self._changes.is_made(partition, entry) or self._latest.change(
+            call.order, subject, "the cap", functools.partial(self._write_cap, partition, call, place, entry)
         )
 
-    def _write_cap(self, partition: Partition, call: CapSet, place: int) -> bool:
-        change = cap_change(partition.judged.ledger, call, place, self._now_ns(partition))
+    def _write_cap(self, partition: Partition, call: CapSet, place: int, entry: AuditEntry | None) -> bool:
+        now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
+        change = cap_change(partition.judged.ledger, call, place, now_ns)
         if change is not None:
-            self._store.control_records.append_ledger_change(partition, change)
+            self._changes.append(partition, change, entry, now_ns)
         return change is not None
 
     # ------------------------------------------------------------ features

@@ -17,6 +17,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import (
+    AuditEntry,
     Message,
     MigrationResult,
     MigrationStep,
@@ -34,6 +35,7 @@ from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.boundaries import DAY_NS, date_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.adjustments import last_closed
 from tallymark_store.calls.call_orders import LatestCalls
@@ -62,11 +64,17 @@ _STEP_S: Final = 0.5  # after which a step of a migration answers
 
 
 class SubscriptionCalls:
-    """Answers calls about subscriptions as of the log's end. The arguments are those of `EntitlementCalls`."""
+    """Answers calls about subscriptions as of the log's end. `changes` writes them; the other arguments are those of `EntitlementCalls`."""
 
     def __init__(
-        self, store: Store, recounts: LedgerRecounts, reads: PartitionReads, corrections: CorrectionCalls
+        self,
+        store: Store,
+        recounts: LedgerRecounts,
+        reads: PartitionReads,
+        corrections: CorrectionCalls,
+        changes: AuditedChanges,
     ) -> None:
+        self._changes = changes
         self._store = store
         self._recounts = recounts
         self._reads = reads
@@ -83,7 +91,7 @@ class SubscriptionCalls:
             case MigrationStep() if asked.plan is not None:
                 return await self._migrate(partition, call, asked.plan)
             case _ if isinstance(call, SubscriptionChange):
-                return await self._change(partition, call, asked.plan)
+                return await self._change(partition, call, asked.plan, asked.audit)
             case _:
                 return await self._count(partition)
 
@@ -145,10 +153,15 @@ class SubscriptionCalls:
         return partition
 
     async def _change(
-        self, partition: Partition, call: SubscriptionChange, record: PlanRecord | None
+        self,
+        partition: Partition,
+        call: SubscriptionChange,
+        record: PlanRecord | None,
+        entry: AuditEntry | None,
     ) -> SubscriptionsResult:
         account, ledger = call.account_id, partition.judged.ledger
         overrides = await self._overrides(partition, call)
+        entry = await self._changes.open(partition, entry)
         await self._prepare(partition, record)
         await self._recounts.catch_up(partition, [(account, place) for place in range(len(ledger.features))])
         is_dated = isinstance(call, Subscribe | SubscriptionCancel) and isinstance(call.when, int)
@@ -162,8 +175,10 @@ class SubscriptionCalls:
                     code=ErrorCode.EVENTS_DROPPED,
                     details={"erased_account": account},
                 )
-            write = partial(self._write_change, partition, call, record, overrides)
-            is_new = self._latest.change(call.order, account, "the account's subscription", write)
+            write = partial(self._write_change, partition, call, record, overrides, entry)
+            is_new = self._changes.is_made(partition, entry) or self._latest.change(
+                call.order, account, "the account's subscription", write
+            )
         timeline = (
             ()
             if record is None
@@ -173,6 +188,7 @@ class SubscriptionCalls:
             self._listed(partition, account),
             subscription_in(partition, account, timeline, self._now_ns(partition)),
             is_new,
+            is_audited=entry is not None,
         )
 
     async def _overrides(self, partition: Partition, call: SubscriptionChange) -> dict[int, Allowance] | None:
@@ -194,6 +210,7 @@ class SubscriptionCalls:
         call: SubscriptionChange,
         record: PlanRecord | None,
         overrides: dict[int, Allowance] | None,
+        entry: AuditEntry | None,
     ) -> bool:
         """Write what a call changes; return whether there is anything."""
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
@@ -213,7 +230,7 @@ class SubscriptionCalls:
         for change in changes:
             if change.from_ns <= now_ns:
                 _check_backdated(partition, change, plans, now_ns)
-        self._write(partition, record, changes, billing, now_ns)
+        self._write(partition, record, changes, billing, now_ns, entry)
         return bool(changes)
 
     def _billing(
@@ -273,16 +290,14 @@ class SubscriptionCalls:
         changes: list[TimelineChange],
         billing: SetBilling | None,
         now_ns: int,
+        entry: AuditEntry | None = None,
     ) -> None:
         if not changes:
             return
         ledger = partition.judged.ledger
         is_known = record is None or (record.plan.code, record.plan.version) in ledger.subscriptions.plans
-        self._store.control_records.append_ledger_change(
-            partition,
-            SubscriptionChanges(changes, None if is_known else record, billing),
-            next_microsecond(now_ns),
-        )
+        change = SubscriptionChanges(changes, None if is_known else record, billing)
+        self._changes.append(partition, change, entry, now_ns, next_microsecond(now_ns))
         if ledger.features:
             due = list(ledger.urgent)
             self._store.bookkeeper.post(partition)

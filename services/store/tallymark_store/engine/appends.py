@@ -176,6 +176,11 @@ class Appends:
             # Whatever it is, it must not keep the frames behind this one from their answers.
             self._refuse(request, error)
 
+    def append_at(self, request: AppendRequest, now_ns: int) -> None:
+        """Write a payload of metrics that the partition knows as the next record, and no other record. Raises as the leader answers."""
+        partition = self.leading(request.header.partition)
+        self._judge(request, partition, self._place(partition, as_array(request.payload)), now_ns)
+
     def _append(self, request: AppendRequest, *, is_resolved: bool = False) -> None:
         header, payload = request.header, request.payload
         partition = self.leading(header.partition)
@@ -235,11 +240,13 @@ class Appends:
 
     # ------------------------------------------------------------ judged and written
 
-    def _judge(self, request: AppendRequest, partition: Partition, placed: _Placed | None) -> bool:
+    def _judge(
+        self, request: AppendRequest, partition: Partition, placed: _Placed | None, at_ns: int = 0
+    ) -> bool:
         """Judge a payload, write its record to the log's buffer, and have it answered.
 
         Without `placed`, only a payload whose chunks and events are all new is judged. Return False for another one, with
-        nothing changed.
+        nothing changed. `at_ns` is for `append_at`.
         """
         if self._store.crowded:
             raise BackpressureError(self._store.crowded, details={"retry_after_ms": _CROWDED_RETRY_MS})
@@ -249,7 +256,7 @@ class Appends:
         n = 0 if placed is None else int(placed.columns[C_EVENTS])  # a fresh record has no verdicts
         most = batch_bytes_max(len(payload), n)
         self._wal.check_room(most if placed is None else most * (1 + len(placed.second)))
-        now_ns = self.wall_ns(number)
+        now_ns = at_ns or self.wall_ns(number)
         index = self._wal.partitions[number]
         base = index.log_end
         try:
@@ -289,7 +296,7 @@ class Appends:
             self._store.replicating.grown[number] = None
             if not self._flush_due:
                 self.sync_soon()
-            if partition.judged.ledger.features and partition.judged.ledger.has_work:
+            if partition.judged.ledger.features and partition.judged.ledger.has_work and not at_ns:
                 # The answer waits for the overage and the alerts, so whoever has it can read them.
                 self._store.bookkeeper.post(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)

@@ -56,22 +56,33 @@ class OwnEvents:
             InvalidRequestError: an event can't be encoded.
             UnavailableError, BackpressureError: as the leader answers.
         """
-        self._producer = self._producer or self._rng.getrandbits(64)
-        self._sequence += 1
-        now_ns = partition.judged.stamp(self._store.clock.now_ns())
-        chunks, bad = encode_events(
-            events, self._producer, self._sequence, now_ns, FLAG_TOGETHER * (len(events) > 1)
-        )
-        if bad:
-            raise InvalidRequestError(bad[0].message)
-        (chunk,) = chunks
-        answer = await append_own(self._store, partition.partition, payload_of_chunk(chunk.data))
+        payload = self._payload(events, partition.judged.stamp(self._store.clock.now_ns()))
+        answer = await append_own(self._store, partition.partition, payload)
         if answer.chunks is None:
             return {}
         (outcome,) = answer.chunks
         if outcome.error is not None:
             raise UnavailableError(outcome.error.message)
         return {index: Reason(reason) for index, reason, _ in outcome.exceptions}
+
+    def append_at(self, partition: Partition, event: Event, now_ns: int) -> None:
+        """Write an event as `Appends.append_at` does. The caller waits for the commit. Raises as `store`."""
+        payload = self._payload([event], now_ns)
+        header = AppendHeader(partition.partition, int(google_crc32c.value(payload)), True)
+        request = _OwnAppend(int(FrameType.APPEND), header, payload)
+        request.future.cancel()  # nobody awaits the answer
+        self._store.appends.append_at(request, now_ns)
+
+    def _payload(self, events: Sequence[Event], now_ns: int) -> bytes:
+        self._producer = self._producer or self._rng.getrandbits(64)
+        self._sequence += 1
+        chunks, bad = encode_events(
+            events, self._producer, self._sequence, now_ns, FLAG_TOGETHER * (len(events) > 1)
+        )
+        if bad:
+            raise InvalidRequestError(bad[0].message)
+        (chunk,) = chunks
+        return payload_of_chunk(chunk.data)
 
 
 async def with_new_usage(

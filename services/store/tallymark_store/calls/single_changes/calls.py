@@ -9,9 +9,10 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import ErrorCode, NotFoundError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
 from tallymark_runtime.cluster.late_changes import changed
+from tallymark_store.calls.audited_changes import entry_offset
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.levels import Levels
@@ -43,14 +44,24 @@ class SingleChanges:
             return VoidResult(await events.named(name))
         metrics = [await self._metric(code) for code in (name.metric_code, *asked.second_metrics)]
         async with self._turn(name.account_id, name.metric_code):
-            log_end = self._store.appends.leading(asked.partition).log_end
+            partition = self._store.appends.leading(asked.partition)
+            made_at = entry_offset(partition, asked.audit)  # the entry is in the record of the void
             # A retry must not void the new usage that has come with the id since.
             _, until = self._latest.note(
-                call.order, (name.account_id, name.metric_code, *name.event_ids), log_end
+                call.order, (name.account_id, name.metric_code, *name.event_ids), partition.log_end
             )
-            call = msgspec.structs.replace(call, until=min(call.until, until))
-            found = await Void(self._store, events, self._own, asked, call, metrics).run()
-        return msgspec.structs.replace(found, until=call.until)
+            call = msgspec.structs.replace(call, until=min(call.until, until if made_at < 0 else made_at))
+            if made_at >= 0:
+                await self._store.wait_committed(partition, made_at + 1)
+            try:
+                found = await Void(self._store, events, self._own, asked, call, metrics).run()
+            except InvalidRequestError:
+                if made_at < 0:
+                    raise
+                found = VoidResult(
+                    await events.named(name), call.reason
+                )  # others have changed the event since
+        return msgspec.structs.replace(found, until=call.until, is_new=found.is_new or made_at >= 0)
 
     async def set_level(self, asked: StoreLevel) -> LevelResult:
         """Set a level. Raises as `Levels.set`."""
