@@ -142,6 +142,7 @@ async def subscribe(client: AsyncClient) -> None:
     await client.subscribe(12, "pro", when=FIRST, quantity=2)
     await client.subscribe(12, "basic", when="2126-01-01T00:00:00Z")
     await client.caps.set(12, "ai", Cap("member", 40, "week", per="member"))
+    await client.caps.set(12, "ai", Cap("mine", 30, "week", alert_at_percent=[100]), by_customer=True)
     sent = [
         Event(12, "tokens", value, FIRST + dt.timedelta(days=day)) for value, day in ((300, 1), (800, 32))
     ]

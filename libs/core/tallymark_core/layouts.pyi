@@ -661,8 +661,20 @@ class LedgerCounters:
     HAS_STALE: int
     WORDS: int
 
+class Shape:
+    CHECKSUM: int
+    LO: int
+    HI: int
+    WORDS: int
+
 class Cap:
     SHAPE: int
+    SHAPE_CHECKSUM: int
+    SHAPE_LO: int
+    SHAPE_HI: int
+    VALUES_MAX: int
+    VALUE_BYTES: int
+    ALERTS_MAX: int
     AMOUNT: int
     WINDOW: int
     LENGTH_NS: int
@@ -696,7 +708,9 @@ class Count:
     TALLY_SINCE_NS: int
     TALLY_END_NS: int
     TALLY_USED: int
-    SHAPE: int
+    CHECKSUM: int
+    LO: int
+    HI: int
     WORDS: int
 
 class CountChange:

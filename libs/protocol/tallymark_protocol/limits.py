@@ -42,6 +42,15 @@ CAP_DAYS_MAX = 31  # of a window that the first use opens
 CAP_AMOUNTS_MAX = 1_000  # named values of a cap
 CAP_VALUES_MAX = 100_000  # that one cap counts of one account in a window
 CAP_VALUES_LISTED_MAX = 1_000  # of a cap in one response
+# The caps of one account's customer, for all features together (ADR 44).
+CUSTOMER_CAPS_BYTES_MAX = 512 * 1024  # encoded
+CUSTOMER_CAPS_PER_MAX = 32  # caps with `per`
+CUSTOMER_CHANGES_MAX = 600  # calls that set or remove them, in an hour
+CUSTOMER_CHANGES_BYTES_MAX = 32 * 1024 * 1024  # of the log records of these calls
+CUSTOMER_ALERTS_MAX = 500  # in 24 hours from the first one
+CUSTOMER_LABELS_MAX = 2_000  # pairs of a cap and a value that their alerts name
+CUSTOMER_VALUES_MAX = 10_000  # as CAP_VALUES_MAX, for a count that no other cap shares
+CUSTOMER_VALUE_BYTES = 64  # for each so many bytes, a value counts once more towards that limit
 RESERVED_SECONDS_MAX = 86_400  # for which an account may reserve something
 SHARE_DIVISOR = 8  # a share is at most what the account has left, divided by this
 SHARE_MIN = 8  # where a share couldn't be as large as this, the server decides each take

@@ -30,6 +30,7 @@ from tallymark import (
 from tallymark_node.cli.archived_usage import differences_from_archive
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.single_changes import levels
 
 pytestmark = pytest.mark.ci
 
@@ -434,6 +435,14 @@ def test_levels_hold_until_the_next_one_in_any_order(client, create, code, ends)
     assert [
         found.total for _, found in client.series(1, code, Period(START, START + 2 * DAY), unit="hour")
     ] == wanted
+
+
+def test_levels_whose_ids_have_the_same_digest_stay_apart(client, create, code, monkeypatch):
+    monkeypatch.setattr(levels, "_name_of", lambda *_: "0" * 16)
+    create()
+    for disk, level, number in (("a", 5, 2), ("b", 1, 0), ("a", 3, 1)):
+        client.set_level(1, code, level, timestamp=day(number).start_ns, properties={"disk": disk})
+    assert [totals(client, 1, code, filters={"disk": disk}) for disk in "ab"] == [[0, 72, 120, 120], [24] * 4]
 
 
 def test_levels_that_are_set_at_the_same_time_never_add_up(client, create, code):

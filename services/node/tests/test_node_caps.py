@@ -68,6 +68,12 @@ class Site:
         self.move_to(instant)
         await self.start()
 
+    async def create(self):
+        await self.client.metrics.create(
+            MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+        )
+        await self.client.features.create(Feature("api", [Draw("calls")], Allowance(1_000, limit="soft")))
+
     async def define(self, *caps):
         await self.client.features.update(
             Feature("api", [Draw("calls")], Allowance(1_000, limit="soft"), caps=[*caps])
@@ -88,10 +94,7 @@ class Site:
 async def site(tmp_path, monkeypatch):
     found = Site(tmp_path, monkeypatch)
     await found.start()
-    await found.client.metrics.create(
-        MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
-    )
-    await found.client.features.create(Feature("api", [Draw("calls")], Allowance(1_000, limit="soft")))
+    await found.create()
     yield found
     await found.stop()
 

@@ -6,7 +6,7 @@ import datetime as dt
 
 import msgspec
 
-from tallymark_protocol import limits, messages
+from tallymark_protocol import messages
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.instants import from_ns
 
@@ -67,5 +67,5 @@ def refusal_text(refusal: messages.CapRefusal) -> str:
         "too_large": f"the amount is larger than {cap} allows in a whole window",
         "missing": f"{cap} needs the property {dimensions}",
         "late": f"the timestamp is before the running window of {cap}: omit the timestamp, or use ingest",
-        "values": f"{cap} counts {limits.CAP_VALUES_MAX:,} values of the account already",
+        "values": f"{cap} counts as many values of the account as it can",
     }[refusal.reason]

@@ -205,9 +205,9 @@ def digest_of(used: Usage) -> str:
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def _mark(properties: Properties) -> str:
+def _mark(properties: Properties, size: int = 8) -> str:
     """Return a text that tells usage with these properties from other usage of its metric; empty without properties."""
-    return f"/{hashlib.blake2b(property_set(properties), digest_size=8).hexdigest()}" if properties else ""
+    return f"/{hashlib.blake2b(property_set(properties), digest_size=size).hexdigest()}" if properties else ""
 
 
 def usage_events(
@@ -223,9 +223,11 @@ def usage_events(
         NotFoundError: there is no such metric.
         InvalidRequestError: a metric takes no such numbers.
     """
-    events = []
-    for metric, items, value in amounts_of(used):
-        properties, name = dict(items), prefix + _mark(items)
+    events, amounts = [], amounts_of(used)
+    marks = Counter((metric, _mark(items)) for metric, items, _ in amounts)
+    for metric, items, value in amounts:
+        # Ids stay those that a retry by an earlier release has, unless two of them would be equal.
+        properties, name = dict(items), prefix + _mark(items, 8 if marks[metric, _mark(items)] == 1 else 16)
         if metric not in aggregations:
             raise unknown_metric(metric)
         if aggregations[metric].counts_distinct:

@@ -4,6 +4,8 @@
  * removed here: a count whose window is over is 0, and `tm_keep_counts` leaves it out. Which caps an account has is Python's
  * business: the functions here stop, and say in the state what they need.
  */
+#include <stddef.h>
+
 #include "billings.h"
 #include "ledger.h"
 
@@ -22,8 +24,9 @@ static cap_text text_at(const tm_caps *caps, uint32_t place) {
     return (cap_text){0, at + 2, at[0] | at[1] << 8};
 }
 
-static uint64_t count_hash(const tm_caps *caps, uint64_t account, uint32_t shape, cap_text value) {
-    uint64_t inner = fold_multiply(((uint64_t)value.kind << 32 | shape) ^ caps->seed, TM_GOLDEN);
+static uint64_t count_hash(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
+    uint64_t inner =
+        fold_multiply(((uint64_t)value.kind << 32 | (uint64_t)shape.checksum) ^ shape.lo ^ caps->seed, TM_GOLDEN);
     uint64_t hash = fold_multiply(account ^ inner, TM_GOLDEN ^ (caps->seed | 1));
     return value.kind ? hash : mix64(hash_bytes(value.bytes, value.length, hash));
 }
@@ -33,18 +36,27 @@ static bool is_same_text(cap_text one, cap_text other) {
            (one.length == 0 || memcmp(one.bytes, other.bytes, (size_t)one.length) == 0);
 }
 
-static tm_count *find_count(const tm_caps *caps, uint64_t account, uint32_t shape, cap_text value) {
+static tm_shape shape_of(const tm_count *count) {
+    return (tm_shape){count->checksum, count->lo, count->hi};
+}
+
+static bool is_same_shape(tm_shape one, tm_shape other) {
+    return one.checksum == other.checksum && one.lo == other.lo && one.hi == other.hi;
+}
+
+static tm_count *find_count(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
     index_search search = begin_search(&caps->index, count_hash(caps, account, shape, value));
     for (int64_t row; (row = next_match(&search)) >= 0;) {
         tm_count *count = &caps->counts[row];
-        if (count->account == account && count->shape == shape && is_same_text(text_at(caps, count->text), value))
+        if (count->account == account && is_same_shape(shape_of(count), shape) &&
+            is_same_text(text_at(caps, count->text), value))
             return count;
     }
     return NULL;
 }
 
 /* Add a count whose window is over. There is room for it. */
-static tm_count *new_count(const tm_caps *caps, uint64_t account, uint32_t shape, cap_text value) {
+static tm_count *new_count(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
     tm_cap_state *state = caps->state;
     uint32_t place = value.kind;
     if (!place) {
@@ -56,7 +68,7 @@ static tm_count *new_count(const tm_caps *caps, uint64_t account, uint32_t shape
         state->text_bytes += 2 + value.length;
     }
     int64_t row = state->counts++;
-    caps->counts[row] = (tm_count){.account = account, .shape = shape, .text = place};
+    caps->counts[row] = (tm_count){account, {0, 0, 0}, (uint32_t)shape.checksum, place, shape.lo, shape.hi};
     index_row(&caps->index, count_hash(caps, account, shape, value), row);
     return &caps->counts[row];
 }
@@ -98,7 +110,7 @@ int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64
 int64_t tm_index_counts(const tm_caps *caps, int64_t row) {
     for (; row < caps->state->counts && !is_full(&caps->index); row++) {
         const tm_count *count = &caps->counts[row];
-        index_row(&caps->index, count_hash(caps, count->account, count->shape, text_at(caps, count->text)), row);
+        index_row(&caps->index, count_hash(caps, count->account, shape_of(count), text_at(caps, count->text)), row);
     }
     return row;
 }
@@ -111,7 +123,7 @@ uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t 
             const uint8_t *at = texts + one.text;
             one.text = (uint32_t)hash_bytes(at + 2, at[0] | at[1] << 8, TM_GOLDEN);
         }
-        total += hash_bytes((const uint8_t *)&one, sizeof one, TM_GOLDEN);
+        total += hash_bytes((const uint8_t *)&one, offsetof(tm_count, lo), TM_GOLDEN ^ one.lo);
     }
     return total;
 }
@@ -120,9 +132,9 @@ uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t 
 
 bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns) {
     cap_text assigned = {TEXT_ASSIGNED, NULL, 0};
-    tm_count *count = find_count(caps, account, (uint32_t)feature, assigned);
+    tm_count *count = find_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
     if (!count && !has_room_for(caps, 1)) return false;
-    if (!count) count = new_count(caps, account, (uint32_t)feature, assigned);
+    if (!count) count = new_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
     count->tally = (tm_tally){.since_ns = until_ns, .end_ns = TIME_END, .used = caps->state->generation << 32 | rule};
     return true;
 }
@@ -130,7 +142,7 @@ bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int6
 /* Return the first of an account's rules; NULL if Python has to assign them. */
 static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const use *event) {
     const tm_count *count =
-        find_count(caps, event->account, (uint32_t)event->feature, (cap_text){TEXT_ASSIGNED, NULL, 0});
+        find_count(caps, event->account, (tm_shape){event->feature, 0, 0}, (cap_text){TEXT_ASSIGNED, NULL, 0});
     if (!count && !has_billing_day(ledger, event->account)) /* every subscriber has one */
         return &caps->rules[caps->common[event->feature]];
     if (count && count->tally.used >> 32 == caps->state->generation && event->append_ns < count->tally.since_ns)
@@ -177,6 +189,15 @@ static bool awaits_recount(const tm_ledger *ledger, const use *event) {
 static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
     if (!count || count->tally.end_ns <= event->append_ns) return false;
     return rule->window != WINDOW_MONTH || count->tally.since_ns >= month_window(ledger, event).start;
+}
+
+/* Return a rule's count of a value, or NULL. A window that began under rules without digests runs on to its end. */
+static tm_count *count_of(
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, cap_text value) {
+    tm_count *count = find_count(caps, event->account, rule->shape, value);
+    if (count && count->tally.end_ns > event->append_ns) return count;
+    tm_count *former = find_count(caps, event->account, (tm_shape){rule->shape.checksum, 0, 0}, value);
+    return is_running(ledger, rule, event, former) ? former : count;
 }
 
 /* Return what a count has now. A monthly cap on all usage has at least the month's usage, also that of times without the cap. */
@@ -267,7 +288,7 @@ static match match_of(const tm_caps *caps, const tm_cap *rule, const described *
 /* Return how many values an account has begun to count in the running window, and write where that is counted. */
 static tm_tally values_of(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, tm_count **count) {
-    *count = find_count(caps, event->account, (uint32_t)rule->shape, (cap_text){TEXT_VALUES, NULL, 0});
+    *count = count_of(caps, ledger, rule, event, (cap_text){TEXT_VALUES, NULL, 0});
     return tally_of(caps, ledger, rule, event, *count);
 }
 
@@ -280,7 +301,7 @@ static int64_t refusal_by(
     if (!found.applies || (rule->is_of_overage && event->place == 0)) return 0;
     if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
     if (amount == UNLIMITED) return 0;
-    tm_count *count = rule->is_of_overage ? NULL : find_count(caps, event->account, (uint32_t)rule->shape, found.value);
+    tm_count *count = rule->is_of_overage ? NULL : count_of(caps, ledger, rule, event, found.value);
     *tally = tally_of(caps, ledger, rule, event, count);
     if (is_late(caps, ledger, rule, event, event->append_ns, *tally)) return REFUSED_LATE;
     if (rule->is_of_overage && event->time < tally->since_ns)
@@ -290,14 +311,14 @@ static int64_t refusal_by(
     if (tally->used + cost > amount) return REFUSED_FULL;
     if (found.value.kind || is_running(ledger, rule, event, count)) return 0;
     *tally = values_of(caps, ledger, rule, event, &count);
-    return tally->used >= caps->values_max ? REFUSED_VALUES : 0;
+    return tally->used >= rule->values_max ? REFUSED_VALUES : 0;
 }
 
 /* Return whether all caps have room. Otherwise the state names the cap that has room again last. */
 static bool has_room_in_all(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
     tm_cap_state *state = caps->state;
-    for (state->retry_ns = 0; rule->shape; rule++) {
+    for (state->retry_ns = 0; rule->shape.checksum; rule++) {
         tm_tally tally = {0};
         int64_t reason = refusal_by(caps, ledger, rule, event, match_of(caps, rule, sets), &tally);
         int64_t retry_ns = reason == REFUSED_FULL || reason == REFUSED_VALUES ? tally.end_ns : TIME_END;
@@ -312,13 +333,14 @@ static bool has_room_in_all(
 /* Add an event to the count of a shape. Return the count, and write what it had; NULL where the event doesn't count. */
 static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
     cap_text value, int64_t *before) {
-    uint32_t shape = (uint32_t)rule->shape;
-    tm_count *count = find_count(caps, event->account, shape, value), *values;
+    tm_shape shape = rule->shape;
+    tm_count *count = count_of(caps, ledger, rule, event, value), *values;
     tm_tally tally = tally_of(caps, ledger, rule, event, count);
     if (is_late(caps, ledger, rule, event, event->append_ns, tally)) return NULL;
     if (!value.kind && !is_running(ledger, rule, event, count)) {
         tm_tally known = values_of(caps, ledger, rule, event, &values);
-        if (known.used++ >= caps->values_max) return NULL;
+        if (known.used >= rule->values_max) return NULL;
+        known.used += 1 + (rule->value_bytes ? value.length / rule->value_bytes : 0);
         if (!values) values = new_count(caps, event->account, shape, (cap_text){TEXT_VALUES, NULL, 0});
         write_count(caps, event->offset, values, known);
     }
@@ -329,12 +351,25 @@ static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const t
     return count;
 }
 
+/* Count an alert towards its account's limit. Return false if the limit is reached. */
+static bool add_alert(const tm_caps *caps, const tm_cap *rule, const use *event) {
+    cap_text alerts = {TEXT_VALUES, NULL, 0};
+    tm_count *count = find_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
+    if (!count) count = new_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
+    tm_tally tally = count->tally;
+    if (tally.end_ns <= event->append_ns) tally = (tm_tally){event->append_ns, event->append_ns + CAP_ALERTS_NS, 0};
+    if (tally.used++ >= rule->alerts_max) return false;
+    write_count(caps, event->offset, count, tally);
+    return true;
+}
+
 static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
     const tm_count *count, int64_t before) {
     int64_t amount = amount_for(caps, rule, text_at(caps, count->text));
     for (int k = 0; amount > 0 && k < FEATURE_MARKS_MAX && rule->percents[k]; k++) {
         wide mark = (wide)amount * rule->percents[k];
         if ((wide)before * 100 >= mark || (wide)count->tally.used * 100 < mark) continue;
+        if (rule->alerts_max && !add_alert(caps, rule, event)) return;
         int64_t start =
             rule->window == WINDOW_FIRST_USE ? count->tally.since_ns : cap_window(caps, ledger, rule, event).start;
         caps->crossings[caps->state->crossings++] = (tm_crossing){rule - caps->rules, count - caps->counts,
@@ -346,9 +381,10 @@ static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const t
 static void count_event(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
     const tm_count *count = NULL;
-    for (int64_t shape = 0, before = 0; rule->shape; shape = rule->shape, rule++) {
+    int64_t before = 0;
+    for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
         if (rule->is_of_overage) continue;
-        if (rule->shape != shape) {
+        if (!is_same_shape(rule->shape, shape)) {
             match found = match_of(caps, rule, sets);
             count = found.applies ? add_event(caps, ledger, rule, event, found.value, &before) : NULL;
         }
@@ -360,10 +396,10 @@ static void count_event(
 static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *event, const tm_cap **rules) {
     *rules = rules_of(caps, ledger, event);
     if (!*rules) return CAPS_NEED_RULES;
-    int64_t count = 0;
-    while ((*rules)[count].shape) count++;
-    bool has_room =
-        has_room_for(caps, 2 * count) && caps->state->crossings + count * FEATURE_MARKS_MAX <= caps->crossings_room;
+    int64_t count = 0, alerts = 0;
+    for (; (*rules)[count].shape.checksum; count++) alerts += (*rules)[count].alerts_max ? FEATURE_MARKS_MAX : 0;
+    bool has_room = has_room_for(caps, 2 * count + alerts) &&
+                    caps->state->crossings + count * FEATURE_MARKS_MAX <= caps->crossings_room;
     return has_room ? 0 : CAPS_NEED_ROOM;
 }
 
@@ -406,10 +442,10 @@ int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8
     use event = {offset, request.now_ns, request.time, request.account, request.feature, request.cost, 0, 0, false};
     const tm_cap *rule;
     int64_t need = prepare(caps, ledger, &event, &rule);
-    for (int64_t shape = 0; !need && rule->shape; shape = rule->shape, rule++) {
+    for (tm_shape shape = {0, 0, 0}; !need && rule->shape.checksum; shape = rule->shape, rule++) {
         match found = match_of(caps, rule, &(described){{set}, {{0, length}}});
-        if (rule->shape == shape || !found.applies) continue;
-        tm_count *count = find_count(caps, event.account, (uint32_t)rule->shape, found.value);
+        if (is_same_shape(rule->shape, shape) || !found.applies) continue;
+        tm_count *count = count_of(caps, ledger, rule, &event, found.value);
         if (!is_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
         tm_tally tally = count->tally;
         tally.used = max_i64(tally.used - request.cost, 0);
@@ -422,7 +458,7 @@ void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uin
     int64_t now, int64_t *found) {
     use event = {.append_ns = now, .account = account, .feature = feature};
     const tm_cap *own = &caps->rules[rule];
-    const tm_count *count = find_count(caps, account, (uint32_t)own->shape, (cap_text){TEXT_SHARED, NULL, 0});
+    const tm_count *count = count_of(caps, ledger, own, &event, (cap_text){TEXT_SHARED, NULL, 0});
     tm_tally tally = tally_of(caps, ledger, own, &event, count);
     found[0] = tally.used;
     found[1] = own->window == WINDOW_FIRST_USE && !is_running(ledger, own, &event, count) ? 0 : tally.end_ns;

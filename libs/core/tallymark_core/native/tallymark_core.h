@@ -1037,19 +1037,30 @@ typedef struct {
 
 /* ---------------------------------------------------------------- caps */
 
-#define TENTATIVE INT64_MAX               /* the offset of what is counted only while a payload is judged */
-#define CAP_SLACK_NS (300ll * 1000000000) /* an event counts in a window that began so long after the event's time */
-#define TEXT_SHARED 0xFFFFFFFDu           /* the count of a whole account, or of its events without the dimension */
-#define TEXT_VALUES 0xFFFFFFFEu           /* how many values have a count */
-#define TEXT_ASSIGNED 0xFFFFFFFFu         /* no count, but an account's rules: see `tm_assign_caps` */
+#define TENTATIVE INT64_MAX                  /* the offset of what is counted only while a payload is judged */
+#define CAP_SLACK_NS (300ll * 1000000000)    /* an event counts in a window that began so long after the event's time */
+#define CAP_ALERTS_NS (86400ll * 1000000000) /* the window in which the alerts of a customer's caps are limited */
+#define TEXT_SHARED 0xFFFFFFFDu              /* the count of a whole account, or of its events without the dimension */
+#define TEXT_VALUES 0xFFFFFFFEu              /* how many values have a count; without a shape, how many alerts */
+#define TEXT_ASSIGNED 0xFFFFFFFFu            /* no count, but an account's rules: see `tm_assign_caps` */
 
 enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE };
 enum { CAPS_NEED_RULES = 1, CAPS_NEED_ROOM = 2, CAPS_REFUSED = 3 };
 enum { REFUSED_FULL = 1, REFUSED_TOO_LARGE = 2, REFUSED_MISSING = 3, REFUSED_LATE = 4, REFUSED_VALUES = 5 };
 
+/* The same for caps that count the same usage in the same windows. */
+typedef struct {
+    int64_t checksum; /* CRC-32, but never 0. Callers can make it collide */
+    uint64_t lo;      /* with `hi`, BLAKE2b; both are 0 in a log's rules before version 13 */
+    uint64_t hi;
+} tm_shape;
+
 /* A rule: a cap as the core has it. */
 typedef struct {
-    int64_t shape; /* the same for caps that count the same usage in the same windows; 0 ends a set of rules */
+    tm_shape shape;      /* a checksum of 0 ends a set of rules */
+    int64_t values_max;  /* of an account in a window */
+    int64_t value_bytes; /* a value counts once more for each so many bytes; 0: it counts once */
+    int64_t alerts_max;  /* of all rules of an account that have this limit; 0: there is none */
     int64_t amount;
     int64_t window;
     int64_t length_ns;
@@ -1073,9 +1084,11 @@ typedef struct {
 typedef struct {
     uint64_t account;
     tm_tally tally;
-    uint32_t shape;
+    uint32_t checksum; /* of the shape, as `lo` and `hi` */
     uint32_t
         text; /* where the dimension's value lies in `texts`, after two bytes with its length; or from TEXT_SHARED on */
+    uint64_t lo;
+    uint64_t hi;
 } tm_count;
 
 typedef struct {
@@ -1126,7 +1139,6 @@ typedef struct {
     const tm_price *amounts;
     const uint8_t *rule_texts;
     const int64_t *zones;
-    int64_t values_max; /* of an account and a shape in a window */
     uint64_t seed;
 } tm_caps;
 

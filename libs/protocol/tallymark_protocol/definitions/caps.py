@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import zlib
 from collections.abc import Sequence
@@ -53,12 +54,18 @@ def window_of_cap(cap: Cap) -> CapWindow:
 
 
 def shape_of(cap: Cap, feature_uid: int) -> int:
-    """Return a number above 0 that is the same for all caps of a feature that count the same usage in the same windows."""
+    """Return 128 bits that the caps of a feature share if they count the same usage in the same windows."""
+    return int.from_bytes(hashlib.blake2b(_encode_shape(cap, feature_uid), digest_size=16).digest())
+
+
+def shape_checksum(cap: Cap, feature_uid: int) -> int:
+    """Return the number above 0 by which a log's rules before version 13 know a shape. It can collide."""
+    return zlib.crc32(_encode_shape(cap, feature_uid)) or 1
+
+
+def _encode_shape(cap: Cap, feature_uid: int) -> bytes:
     kind, length_ns = window_of_cap(cap)
-    return (
-        zlib.crc32(msgspec.msgpack.encode((feature_uid, kind, length_ns, cap.per, cap.where, cap.counts)))
-        or 1
-    )
+    return msgspec.msgpack.encode((feature_uid, kind, length_ns, cap.per, cap.where, cap.counts))
 
 
 def check_caps(caps: Sequence[Cap]) -> None:

@@ -78,7 +78,7 @@ def restore(
         partition.judged.ledger = restored_ledger(state, salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no valid grants: {error}") from None
-    partition.judged.ledger.billings.use_rules(partition.fold.rules)
+    partition.judged.ledger.use_rules(partition.fold.rules)
     partition.fold.billings.follow(partition.judged.ledger.billings, manifest.offset)
     _restore_ids(partition, disk, manifest, id_bytes)
     partition.judged.end = manifest.offset

@@ -23,6 +23,8 @@ Every log begins with version 1. Each later version applies from its first offse
   correction may give a sealed value to an event that it covers (`corrections.plans`).
 - Version 12: features with monthly tracking are recounted (`partition.ledger.versions`), the billing months of accounts have
   cells (`fold.billings`), and accounts may subscribe to plans and have caps (`partition.ledger`).
+- Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
+  a number, and the counts, alerts and labels of customers' caps have limits (`partition.ledger.caps`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
@@ -61,7 +63,8 @@ AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts
 # The first version by which adjustments stand for amended events that a seal has refused.
 LATE_AMENDMENTS: Final = 11
 BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
-VERSION: Final = 12  # the newest rules that this software knows
+EXACT_CAPS: Final = 13  # the first version by which caps of different shapes never share a count
+VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 

@@ -26,6 +26,7 @@ from tallymark_store.fold.growing_arrays import StoredTable
 from tallymark_store.fold.rules import (
     AMOUNTS,
     CORRECTIONS,
+    EXACT_CAPS,
     FEATURES,
     FIRST,
     NAMES,
@@ -45,7 +46,7 @@ SPILLED_VERSION = 2  # of a snapshot that needs files besides
 RULES_VERSIONS = 2  # added to either if the log has RULES records, so that older releases refuse it
 # Added to that for each of these versions of the log's rules that it follows, for the same reason.
 LATER_VERSIONS = 2
-_LATER = (NAMES, FEATURES, PARTS, CORRECTIONS, AMOUNTS)
+_LATER = (NAMES, FEATURES, PARTS, CORRECTIONS, AMOUNTS, EXACT_CAPS)
 
 
 def _versions_of(rules: LogRules) -> int:

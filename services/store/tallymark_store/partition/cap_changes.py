@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import shape_of
 from tallymark_protocol.errors import InvalidRequestError
@@ -52,8 +54,28 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
         )
     if len({one.cap.code for one in new if one.by_customer == call.by_customer}) > limits.CAPS_MAX:
         raise InvalidRequestError(f"an account has at most {limits.CAPS_MAX} caps of its own for a feature")
+    if call.by_customer and call.cap is not None:
+        _check_customer(ledger, call.account_id, record.uid, old, new)
     new.sort(key=lambda one: (one.by_customer, one.cap.code, one.expires_ns))
     return None if new == old else SetCaps(call.account_id, record.uid, new)
+
+
+def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]) -> None:
+    """Refuse a change that takes a customer's caps of all features further beyond their limits."""
+    by_feature = ledger.account_caps.by_account.get(account, {})
+    others = [one for feature, caps in by_feature.items() if feature != uid for one in caps]
+    before, after = ([one.cap for one in (*others, *own) if one.by_customer] for own in (old, new))
+    if len(msgspec.msgpack.encode(after)) > max(
+        limits.CUSTOMER_CAPS_BYTES_MAX, len(msgspec.msgpack.encode(before))
+    ):
+        raise InvalidRequestError(
+            f"a customer's caps have at most {limits.CUSTOMER_CAPS_BYTES_MAX:,} bytes in all: "
+            "remove a cap, or name fewer values"
+        )
+    if sum(bool(cap.per) for cap in after) > max(
+        limits.CUSTOMER_CAPS_PER_MAX, sum(bool(cap.per) for cap in before)
+    ):
+        raise InvalidRequestError(f"a customer has at most {limits.CUSTOMER_CAPS_PER_MAX} caps with per")
 
 
 def _is_higher(cap: Cap, other: Cap) -> bool:

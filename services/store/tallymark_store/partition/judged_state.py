@@ -150,7 +150,7 @@ class JudgedState:
 
     def _take_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
         self.rules = self.rules.after(change, offset, append_ns)
-        self.ledger.billings.use_rules(self.rules)
+        self.ledger.use_rules(self.rules)
         self.ledger.take_rules(offset, append_ns, self.rules.version)
 
     def _take_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
@@ -283,7 +283,7 @@ class JudgedState:
             # Metrics that only uncommitted records have brought are gone with these.
             self.schemas = fold.schemas.copy()
             self.rules = fold.rules
-            self.ledger.billings.use_rules(self.rules)
+            self.ledger.use_rules(self.rules)
             self.erased = fold.erased
             self.end = applied
         self.last_append_ns = index.append_ns_before(max(applied, index.log_start))

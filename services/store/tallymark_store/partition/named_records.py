@@ -39,12 +39,10 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
 
 def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
     """Return alerts with the names of their accounts, and with the caps that they are about."""
-    labels = judged.ledger.account_caps.labels
-    if not labels:
-        return named(judged.names, alerts)
+    own = judged.ledger.account_caps
     return [
         msgspec.structs.replace(alert, cap=label.cap, cap_value=label.value, cap_label=0)
-        if (label := labels.get(alert.cap_label))
+        if alert.cap_label and (label := own.label(alert.account_id, alert.cap_label))
         else alert
         for alert in named(judged.names, alerts)
     ]

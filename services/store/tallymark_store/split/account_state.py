@@ -15,7 +15,7 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.correction_steps import SealedValue
 from tallymark_store.fold.corrections import Correction, Corrections
 from tallymark_store.partition.account_names import AccountNames, Table
-from tallymark_store.partition.ledger.cap_counts import kept
+from tallymark_store.partition.ledger.cap_counts import kept, loaded, stored
 from tallymark_store.partition.ledger.cap_sources import AccountCaps
 from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.subscriptions import Subscriptions
@@ -111,9 +111,8 @@ class AccountState:
             )
         if "ledger.counts" in own:
             counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
-            own["ledger.counts"], own["ledger.count_texts"] = kept(
-                counts, texts, np.flatnonzero(is_own["ledger.counts"])
-            )
+            counts, texts = kept(loaded(counts, texts), texts, np.flatnonzero(is_own["ledger.counts"]))
+            own["ledger.counts"], own["ledger.count_texts"] = stored(counts), texts
         if "ledger.grants" in own:
             _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
             own["ledger.reservations"] = self._reservations_of(place)

@@ -109,9 +109,8 @@ class Levels:
 
     async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:
         """Store a change at each level, from an instant on, that isn't what it was set to. Raises as `set`."""
-        for name, (life, properties, changes) in (
-            await self._amounts(partition, metric, account, since_ns)
-        ).items():
+        for life, properties, changes in await self._amounts(partition, metric, account, since_ns):
+            name = _name_of(life.start_ns, tuple(sorted(properties.items())))
             levels = {
                 one.event_time_ns: one
                 for one, _ in changes
@@ -139,20 +138,20 @@ class Levels:
 
     async def _amounts(
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
-    ) -> dict[str, tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]]:
-        """Return by name the amounts that change from an instant on: each with its life, its dimension values, and its changes."""
+    ) -> list[tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]]:
+        """Return the amounts that change from an instant on: each with its life, its dimension values, and its changes."""
         schema, schemas = metric.schema, partition.fold.schemas
         stored, times = StoredEvents(self._reads, partition.partition, account), (since_ns, TIME_END_NS)
         events = [(one, 1) for one in await stored.read(schema.code, times=times, corrected=False)]
         if not any(LEVEL in one.properties for one, _ in events):
-            return {}
+            return []
         for part in schemas.parts_of(schemas.slot_of_uid(metric.uid)):
             if part.part.subtracts:
                 events += [
                     (one, -1) for one in await stored.read(schemas.record(part.slot).schema.code, times=times)
                 ]
         months = partition.judged.ledger.billings.months_of(account)
-        found: dict[str, tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]] = {}
+        found: dict[object, tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]] = {}
         for event, sign in events:
             life = (
                 months.period_at(schema, metric.zone, event.event_time_ns)
@@ -162,9 +161,9 @@ class Levels:
             properties = {
                 one.key: event.properties[one.key] for one in schema.filters if one.key in event.properties
             }
-            name = _name_of(life.start_ns, tuple(sorted(properties.items())))
-            found.setdefault(name, (life, properties, []))[2].append((event, sign * int(event.value)))
-        return found
+            key = life.start_ns, *properties.items()
+            found.setdefault(key, (life, properties, []))[2].append((event, sign * int(event.value)))
+        return [*found.values()]
 
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
@@ -245,7 +244,11 @@ class Levels:
         times = [
             event.event_time_ns
             for event in later
-            if (found := _ID.fullmatch(id_text(event))) and found["name"] == name and not found["ends"]
+            if (found := _ID.fullmatch(id_text(event)))
+            and found["name"] == name
+            and not found["ends"]
+            # The name is short, so other dimension values may have it too.
+            and event.properties == {**call.properties, LEVEL: event.properties.get(LEVEL)}
         ]
         return min(times, default=None)
 

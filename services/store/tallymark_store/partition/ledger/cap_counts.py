@@ -14,12 +14,16 @@ from tallymark_protocol import limits
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
+from tallymark_store.partition.ledger.cap_rules import Shape
+from tallymark_store.partition.ledger.tables import with_fields
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Rows = npt.NDArray[Any]
 
 _TALLY: Final = [("since_ns", "<i8"), ("end_ns", "<i8"), ("used", "<i8")]
-COUNT: Final = np.dtype([("account", "<u8"), *_TALLY, ("shape", "<u4"), ("text", "<u4")])
+# `shape` is the checksum of a `tm_shape`. A checkpoint has these rows while no count has a digest.
+_EARLIER_COUNT: Final = np.dtype([("account", "<u8"), *_TALLY, ("shape", "<u4"), ("text", "<u4")])
+COUNT: Final = np.dtype([*_EARLIER_COUNT.descr, ("lo", "<i8"), ("hi", "<i8")])
 _CHANGE: Final = np.dtype([("offset", "<i8"), ("row", "<i8"), *_TALLY])
 _TALLY_FIELDS: Final = [name for name, _ in _TALLY]
 TEXT_SHARED, TEXT_VALUES, TEXT_ASSIGNED = range(2**32 - 3, 2**32)  # as in the core
@@ -27,7 +31,9 @@ TENTATIVE: Final = 2**63 - 1  # the offset of counts that no record has yet
 
 _SWEEP_NS: Final = 60 * SECOND_NS
 _SWEPT_MIN: Final = 1_024  # counts below which no sweep is worth its time
-_SPARE: Final = 2 * limits.CAPS_MAX * (limits.SUBSCRIPTIONS_MAX + 4)  # counts that one event may add
+# An account's caps: of each plan and its overrides; of the feature, the default plan, the account and the customer.
+_HELD_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)
+_SPARE: Final = 2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_MARKS_MAX  # counts that one event may change
 
 
 def kept(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
@@ -36,15 +42,29 @@ def kept(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
     return own, own_texts[: core.keep_counts(counts, texts, rows, len(rows), own, own_texts)].copy()
 
 
-def check_texts(counts: Rows, texts: Bytes) -> None:
-    """Check the counts of a checkpoint. Raises ValueError."""
-    if counts.dtype != COUNT:
+def stored(counts: Rows) -> Rows:
+    """Return counts as a checkpoint has them: a replica of an earlier release may have to read it."""
+    return counts if counts["lo"].any() or counts["hi"].any() else with_fields(counts, _EARLIER_COUNT)
+
+
+def loaded(counts: Rows, texts: Bytes) -> Rows:
+    """Return the counts of a checkpoint. Raises ValueError."""
+    if counts.dtype not in {COUNT, _EARLIER_COUNT}:
         raise ValueError("the counts have other fields")
     places = counts["text"][counts["text"] < TEXT_SHARED].astype(np.int64)
     if (places + 2 > len(texts)).any() or (
         places + 2 + texts[places] + 256 * texts[places + 1].astype(np.int64) > len(texts)
     ).any():
         raise ValueError("a count refers to a missing text")
+    return with_fields(counts, COUNT)
+
+
+def has_shape(counts: Rows, shape: Shape) -> npt.NDArray[np.bool_]:
+    """Return which counts belong to a shape."""
+    found: npt.NDArray[np.bool_] = (
+        (counts["shape"] == shape.checksum) & (counts["lo"] == shape.lo) & (counts["hi"] == shape.hi)
+    )
+    return found
 
 
 class Counts:
@@ -58,9 +78,9 @@ class Counts:
     def __init__(self, salt: int) -> None:
         self._state = Found(CapState.WORDS)
         self.state = self._state.words
-        self.crossings: Ints = np.zeros((_SPARE * limits.FEATURE_MARKS_MAX // 2, Crossing.WORDS), np.int64)
+        self.crossings: Ints = np.zeros((_HELD_MAX * limits.FEATURE_MARKS_MAX, Crossing.WORDS), np.int64)
         self._changes = np.zeros(2 * _SPARE, _CHANGE)
-        self._others: dict[str, Any] = {"seed": salt, "values_max": limits.CAP_VALUES_MAX}
+        self._others: dict[str, Any] = {"seed": salt}
         self._native: Structure | None = None
         self._sweep_ns = 0
         self.fill(np.zeros(0, COUNT), np.zeros(0, np.uint8))
@@ -156,6 +176,9 @@ class Counts:
         )
         self.state[CapState.CHANGES] += len(rows)
         self.rows["end_ns"][rows] = 0
+
+    def sweep_soon(self) -> None:
+        """Have the next committed record remove every count whose window is over, however few they are."""
         self._sweep_ns = self._swept = 0
 
     def take_back(self, offset: int) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from tallymark_protocol.definitions.caps import shape_of
 from tallymark_protocol.messages import CapCount, CapInfo, CapList
 from tallymark_protocol.model import Cap
-from tallymark_store.partition.ledger.cap_counts import TEXT_SHARED, Counts, Rows
+from tallymark_store.partition.ledger.cap_counts import TEXT_SHARED, Counts, Rows, has_shape
+from tallymark_store.partition.ledger.cap_rules import Shape, digest_shape
 from tallymark_store.partition.ledger.cap_sources import HeldCap
 from tallymark_store.partition.ledger.caps import Caps
 from tallymark_store.partition.ledger.state import Ledger
@@ -62,7 +62,8 @@ class _Reading:
         rows: Ints = np.flatnonzero(counts["account"] == np.uint64(account))
         own = counts[rows]
         is_running = (own["end_ns"] > now_ns) & (own["since_ns"] >= since_ns) & (own["text"] < TEXT_SHARED)
-        self.rows = rows[is_running & (own["shape"] == shape_of(held.cap, ledger.features[place].uid))]
+        shape = digest_shape(held.cap, ledger.features[place].uid)
+        self.rows = rows[is_running & (has_shape(own, shape) | has_shape(own, Shape(shape.checksum)))]
         self.counts: Rows = counts[self.rows]
 
 

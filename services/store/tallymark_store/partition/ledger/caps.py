@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -17,13 +16,14 @@ from tallymark_protocol.chunks.payload import C_EVENTS
 from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
-from tallymark_store.partition.ledger.cap_counts import TENTATIVE, TEXT_ASSIGNED, Counts
-from tallymark_store.partition.ledger.cap_rules import CapRules
+from tallymark_store.partition.ledger.cap_counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
+from tallymark_store.partition.ledger.cap_rules import RULE_BYTES, CapRules, digest_shape
 from tallymark_store.partition.ledger.cap_sources import AccountCaps, HeldCap, Label, caps_of
 from tallymark_store.partition.ledger.given_back import Voided
 from tallymark_store.partition.ledger.postings import CAP
 from tallymark_store.partition.ledger.subscriptions import Subscriptions
 from tallymark_store.partition.ledger.tables import Tables
+from tallymark_store.partition.ledger_changes import OwnCap, SetCaps
 from tallymark_store.partition.prepared import Bytes, Ints
 
 _NEED_RULES, _NEED_ROOM, _REFUSED = 1, 2, 3  # as in the core, like the reasons and the request
@@ -31,6 +31,7 @@ _REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing",
 _request: Final = struct.Struct("<Q7q").pack
 _NOBODY: Final = -1
 _SETS_MIN: Final = 10_000  # rules below which none is dropped
+_REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024  # of replaced caps, below which no rule is dropped
 
 
 class Caps:
@@ -54,15 +55,20 @@ class Caps:
         self._subscriptions = subscriptions
         self._own = own
         self._features: Sequence[FeatureRecord] = ()
-        self._rules = CapRules()
+        self._is_exact = False
+        self._rules = CapRules(is_exact=False)
+        self._replaced_bytes = 0  # of the accounts' own caps that were replaced since the rules were dropped
         self._assigned_ns = 0  # the latest instant for which rules were assigned
         self._rules_max = _SETS_MIN
 
     # ------------------------------------------------------------ which caps hold
 
-    def use_features(self, features: Sequence[FeatureRecord], uids: set[int]) -> None:
-        """Go by other features, of which those with some uids have caps, and assign every account's rules again."""
-        self._features = features
+    def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, is_exact: bool) -> None:
+        """Go by other features, of which those with some uids have caps, and assign every account's rules again.
+
+        `is_exact` says whether the log's rules are those of `EXACT_CAPS` or later.
+        """
+        self._features, self._is_exact = features, is_exact
         self.places = frozenset(
             place for place, one in enumerate(features) if one.uid in uids and one.books and not one.deleted
         )
@@ -73,7 +79,8 @@ class Caps:
                     self.forget(account, [place])
 
     def _forget_rules(self) -> None:
-        self._rules, self._assigned_ns = CapRules(), 0
+        self._rules = CapRules(is_exact=self._is_exact)
+        self._assigned_ns = self._replaced_bytes = 0
         self.counts.state[CapState.GENERATION] += 1
         common = [
             self._first_rule(_NOBODY, place, 0)[0] if place in self.places else -1
@@ -86,16 +93,31 @@ class Caps:
         for place in places:
             self._assign(account, place, 0, 0)
 
+    def release(self, change: SetCaps, former: list[OwnCap], place: int, offset: int, now_ns: int) -> None:
+        """Free what an account's former caps have needed: their rules, and the counts that only its customer had."""
+        replaced = [one for one in former if one not in change.caps]
+        self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
+        if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
+            self._forget_rules()
+        shapes = {digest_shape(one.cap, change.feature) for one in replaced if one.by_customer}
+        if not self._is_exact or not shapes:
+            return
+        others: list[OwnCap | HeldCap] = [*change.caps, *self.held_by(change.account, place, now_ns)]
+        if shapes := shapes - {digest_shape(one.cap, change.feature) for one in others}:
+            rows = np.flatnonzero(self.counts.rows["account"] == np.uint64(change.account))
+            own = self.counts.rows[rows]
+            self.counts.end(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
+
     def held_by(self, account: int, place: int, now_ns: int) -> list[HeldCap]:
         """Return the caps of a feature that hold for an account."""
         return caps_of(self._features[place], self._subscriptions, self._own, account, now_ns)[0]
 
     def _first_rule(self, account: int, place: int, now_ns: int) -> tuple[int, int]:
         """Return where an account's rules begin, and until when they hold."""
-        record, known = self._features[place], len(self._rules.caps)
+        record, known = self._features[place], len(self._rules.held)
         held, until_ns = caps_of(record, self._subscriptions, self._own, account, now_ns)
-        first = self._rules.first_rule(record, [one.cap for one in held])
-        if len(self._rules.caps) > known:
+        first = self._rules.first_rule(record, held)
+        if len(self._rules.held) > known:
             self.counts.use(**self._rules.arrays)
         return first, until_ns
 
@@ -110,7 +132,7 @@ class Caps:
         if need == _NEED_ROOM:
             self.counts.make_room()
             return
-        if len(self._rules.caps) > self._rules_max:  # drop the sets that no account has any more
+        if len(self._rules.held) > self._rules_max:  # drop the sets that no account has any more
             self._rules_max = _SETS_MIN + 4 * limits.CAPS_MAX * (
                 len(self._own.by_account) + len(self._subscriptions.accounts)
             )
@@ -155,8 +177,9 @@ class Caps:
         ):
             if found == _REFUSED:
                 state = self.counts.state
-                cap = self._rules.caps[state[CapState.RULE]]
-                assert cap is not None, "a rule has refused"
+                held = self._rules.held[state[CapState.RULE]]
+                assert held is not None, "a rule has refused"
+                cap = held.cap
                 return CapRefusal(
                     cap.code,
                     _REASONS[state[CapState.REASON] - 1],
@@ -172,7 +195,7 @@ class Caps:
 
     def read(self, account: int, place: int, held: HeldCap, now_ns: int) -> tuple[int, int, int]:
         """Return an account's own count of a cap, when its window ends (0: none is open), and since when counts of values are running."""
-        rule, found = self._rules.first_rule(self._features[place], [held.cap]), np.zeros(3, np.int64)
+        rule, found = self._rules.first_rule(self._features[place], [held]), np.zeros(3, np.int64)
         self.counts.use(**self._rules.arrays)
         core.read_cap(self.counts.native, self._tables.native, rule, account, place, now_ns, found)
         used, end_ns, since_ns = found.tolist()
@@ -245,6 +268,7 @@ class Caps:
             ),
             offset,
         )
+        self.counts.sweep_soon()
         for account in accounts:
             self.forget(account, self.places)
 
@@ -256,17 +280,17 @@ class Caps:
             0,
         )
         for rule, row, place, percent, used, amount, start_ns, end_ns in crossings:
-            cap, account, value = (
-                self._rules.caps[rule],
+            held, account, value = (
+                self._rules.held[rule],
                 int(counts.rows["account"][row]),
                 counts.value_of(row),
             )
-            assert cap is not None, "a rule has the threshold"
-            digest = hashlib.blake2b(
-                msgspec.msgpack.encode((account, cap.code, value)), digest_size=8
-            ).digest()
-            label = int.from_bytes(digest, "little") >> 2 or 1
-            self._own.labels.setdefault(label, Label(offset, account, cap.code, value))
+            assert held is not None, "a rule has the threshold"
+            label = self._own.add_label(
+                Label(offset, account, held.cap.code, value),
+                is_customers=held.source == "customer",
+                is_exact=self._is_exact,
+            )
             tables.ready()
             tables.counters[LedgerCounters.POSTINGS] += 1
             tables.postings[-1] = (

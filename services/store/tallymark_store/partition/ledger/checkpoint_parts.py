@@ -14,7 +14,7 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol.definitions.features import decode_feature, encode_feature
-from tallymark_store.partition.ledger.cap_counts import check_texts
+from tallymark_store.partition.ledger.cap_counts import loaded, stored
 from tallymark_store.partition.ledger.cap_sources import AccountCaps
 from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.openings import Openings
@@ -52,7 +52,7 @@ def _count_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows]:
     if ledger.caps is None:
         return {}
     counts, texts = ledger.caps.counts.earlier(applied, last_ns)
-    return {"ledger.counts": counts, "ledger.count_texts": texts} if len(counts) else {}
+    return {"ledger.counts": stored(counts), "ledger.count_texts": texts} if len(counts) else {}
 
 
 def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
@@ -128,8 +128,7 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     ledger.reservations.load(bytes(parts["ledger.reservations"]))
     if "ledger.counts" in parts:
         counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
-        check_texts(counts, texts)
-        ledger.restore_counts(counts, texts)
+        ledger.restore_counts(loaded(counts, texts), texts)
     return ledger
 
 
@@ -141,9 +140,8 @@ def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
         grants = ledger.tables.earlier_grants(applied)
         of_grants = core.digest_grants(grants, len(grants))
         if counted := _count_parts(ledger, applied, last_ns):
-            of_grants += core.digest_counts(
-                counted["ledger.counts"], counted["ledger.count_texts"], len(counted["ledger.counts"])
-            )
+            counts, texts = counted["ledger.counts"], counted["ledger.count_texts"]
+            of_grants += core.digest_counts(loaded(counts, texts), texts, len(counts))
         pieces.append(ledger.reservations.encode(applied, last_ns))
     others = _tracking_parts(ledger, applied) | _account_parts(ledger, applied)
     pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]

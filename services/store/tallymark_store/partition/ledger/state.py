@@ -37,7 +37,7 @@ from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
-from tallymark_store.fold.rules import BILLS, EXACT_GIVING_BACK, GIVING_BACK, VERSION
+from tallymark_store.fold.rules import BILLS, EXACT_CAPS, EXACT_GIVING_BACK, GIVING_BACK, VERSION, LogRules
 from tallymark_store.partition.ledger.balances import (
     PRESENT,
     Balance,
@@ -131,6 +131,7 @@ class Ledger:
         self.postings: Postings
         self.is_unreviewed = False
         self._salt = salt
+        self._has_exact_caps = False  # by the log's rules
         self._places: dict[int, int] = {}  # of the features, by uid
         self._rows = FeatureRows([], self.versions)
         self._metrics = MetricUses()
@@ -164,6 +165,13 @@ class Ledger:
             self.postings = Postings(self.tables)
         self.feature_log += records
         self._use_features()
+
+    def use_rules(self, rules: LogRules) -> None:
+        """Go by the rules at the log's end."""
+        self.billings.use_rules(rules)
+        if self._has_exact_caps != (rules.version >= EXACT_CAPS):
+            self._has_exact_caps = rules.version >= EXACT_CAPS
+            self._use_caps()
 
     def take_rules(self, offset: int, append_ns: int, version: int) -> None:
         """Begin to recount the features with books, if the log's rules from an offset on say so. What they have is their opening balance."""
@@ -206,7 +214,7 @@ class Ledger:
         if uids and self.caps is None and self.feature_log:
             self.caps = Caps(self.tables, self.subscriptions, self.account_caps, self._salt)
         if self.caps is not None:
-            self.caps.use_features(self.features, uids)
+            self.caps.use_features(self.features, uids, is_exact=self._has_exact_caps)
 
     def restore_counts(self, counts: Rows, texts: Bytes) -> None:
         """Take the counts of a checkpoint. They may be of caps that were removed since."""
@@ -561,8 +569,11 @@ class Ledger:
         elif isinstance(change, SubscriptionChanges):
             self._take_subscriptions(change, offset, append_ns)
         elif isinstance(change, SetCaps):
+            former = self.account_caps.of(change.account, change.feature)
             self.account_caps.put(change.account, change.feature, change.caps, offset)
             self._follow_caps(change.account, {change.feature})
+            if self.caps is not None and (place := self.place_of(change.feature)) >= 0:
+                self.caps.release(change, former, place, offset, append_ns)
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
                 for recount in change.accounts:
