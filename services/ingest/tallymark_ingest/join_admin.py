@@ -51,9 +51,17 @@ from tallymark_protocol.rules.access import EVERYTHING, Grants, covers_feature
 from tallymark_protocol.rules.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.catalogs.erasures import erased_error, erasure_key
-from tallymark_runtime.catalogs.joins import JOINING, JOINS, JOINS_VERSION, join_key, join_records
+from tallymark_runtime.catalogs.joins import (
+    EARLIER_JOINS,
+    JOINING,
+    JOINS,
+    JOINS_VERSION,
+    earlier_joins_prefix,
+    join_key,
+    join_records,
+)
 from tallymark_runtime.cluster.late_changes import changed
-from tallymark_runtime.cluster.records import METRICS, metric_key, metric_of
+from tallymark_runtime.cluster.records import METRICS, decode_value, metric_key, metric_of
 from tallymark_runtime.coordinator.port import Compare, Coordinator, Delete, Put, Target, absent, unchanged
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.server.frame_server import call_deadline
@@ -165,9 +173,10 @@ class JoinAdmin:
             return own, max(item.mod_revision for item in items)
         if call.found != (0 if own is None else own.changes):
             raise _overtaken()
-        now_ns = self._clock.now_ns()
+        now_ns, kept = self._clock.now_ns(), []
         if isinstance(call, AccountJoin):
             joins.check_join(records, call.account_id, call.into_id)
+            kept = [] if own is None else await self._kept(own, call)
             for account in (call.account_id, call.into_id):
                 if await self._coordinator.get(erasure_key(account)) is not None:
                     raise erased_error(account)
@@ -184,11 +193,23 @@ class JoinAdmin:
             bounds = await self._bounds([own.account_id, own.into_id])
             record = joins.separated(own, bounds, now_ns, leaves_credits=call.leaves_credits)
         stored = await self._coordinator.txn(
-            [is_mine], [_put(record), Put(JOINS_VERSION, b""), Delete(JOINING)]
+            [is_mine], [_put(record), *kept, Put(JOINS_VERSION, b""), Delete(JOINING)]
         )
         if not stored.succeeded:
             raise UnavailableError("the change took too long, and was not made: call again")
         return record, stored.revision
+
+    async def _kept(self, last: JoinRecord, call: AccountJoin) -> list[Put]:
+        """Return the change that keeps the record which a join replaces: corrections go on changing what it has moved."""
+        prefix = earlier_joins_prefix(last.account_id)
+        if call.credits and len((await self._coordinator.range(prefix)).items) >= joins.EARLIER_MAX:
+            raise InvalidRequestError(
+                f"more than {joins.EARLIER_MAX} joins have moved credits of the account, which is the limit: call with "
+                "move_credits=False (--leave-credits), and grant them by hand",
+                code=ErrorCode.TOO_LARGE,
+            )
+        value = msgspec.msgpack.encode(msgspec.structs.replace(last, terms=[]))
+        return [Put(prefix + b"%d" % last.changes, value)] if last.credits else []
 
     async def _bounds(self, accounts: list[int]) -> Bounds:
         """Return for each metric from which event time on a change concerns two accounts."""
@@ -272,17 +293,17 @@ class JoinAdmin:
         return self._known
 
     async def with_moved_credits(self) -> list[JoinRecord]:
-        """Return in order the joins whose credits have moved. Raises UnavailableError."""
+        """Return the joins whose credits have moved, earlier ones included, the oldest first. Raises UnavailableError."""
         version = await self._coordinator.get(JOINS_VERSION)
         revision, known = self._with_credits
         # The end of a move doesn't change the version.
         if version is not None and (
             version.mod_revision != revision or any(one.moved is None for one in known)
         ):
-            self._with_credits = (
-                version.mod_revision,
-                [one for one in await self._listed(None) if one.credits],
-            )
+            found = [one for one in await self._listed(None) if one.credits]
+            earlier = (await self._coordinator.range(EARLIER_JOINS)).items
+            found += [decode_value(JoinRecord, item) for item in earlier]
+            self._with_credits = version.mod_revision, sorted(found, key=lambda one: one.changed_ns)
         return [one for one in self._with_credits[1] if one.moved is not None]
 
     async def with_payers(self, page: AdjustmentsPage, known: Joins) -> AdjustmentsPage:

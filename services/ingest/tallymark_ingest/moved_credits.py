@@ -32,7 +32,8 @@ class MovedCredits:
     def __init__(self, joins: JoinAdmin, connected: Callable[[], Awaitable[AsyncClient]]) -> None:
         self._joins = joins
         self._connected = connected
-        self._seen: dict[str, bytes] = {}  # by move: what was used of its source at the last comparison
+        self._seen: join_credits.Seen = {}
+        self._comparing = asyncio.Lock()  # a comparison makes others due, which must not be under way
         self._is_due = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -53,12 +54,15 @@ class MovedCredits:
     async def follow(self, account: int) -> None:
         """Move the differences for an account whose usage was corrected a moment ago. The polls repeat a failed attempt."""
         with contextlib.suppress(TallymarkError):
+            reached = {account}  # by the credits, which later joins may have moved on
             for join in await self._joins.with_moved_credits():
-                if account in {join.account_id, join.into_id}:
+                if not reached.isdisjoint((join.account_id, join.into_id)):
+                    if not join.is_joined:
+                        reached.add(join.account_id)
                     await self._compare(join)
 
     async def _poll(self) -> None:
-        pause_s, after = _POLL_S, -1  # differences may have been waiting while no gateway ran
+        pause_s, done = _POLL_S, 0  # differences may have been waiting while no gateway ran
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
@@ -67,11 +71,13 @@ class MovedCredits:
             try:
                 joins = await self._joins.with_moved_credits()
                 pause_s = _POLL_S if joins else _IDLE_S
-                for join in ([one for one in joins if one.account_id > after] or joins)[:_POLLED_MAX]:
-                    after = join.account_id
+                done = done if done < len(joins) else 0
+                for join in joins[done : done + _POLLED_MAX]:
+                    done += 1
                     await self._compare(join)
             except TallymarkError as error:
                 _log.info("moved credits can't be compared at present: %s", error.message)
 
     async def _compare(self, join: JoinRecord) -> None:
-        await join_credits.rebalance(await self._connected(), join, self._seen, _CALL_S)
+        async with self._comparing:
+            await join_credits.rebalance(await self._connected(), join, self._seen, _CALL_S)

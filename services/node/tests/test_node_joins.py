@@ -506,6 +506,64 @@ def test_credits_move_once_and_their_rest_moves_back(client, code, old, new):
     assert left(client, code, old, new) == [7, 1_050]
 
 
+def test_a_void_follows_the_credits_through_a_separation_and_a_second_join(client, code, old, new):
+    sell(client, code)
+    client.grant(old, code, 1_000, id="pack")
+    client.grant(new, code, 200, id="pack")
+    client.take(old, code, 300, id="job")
+    client.accounts.join(old, into=new)
+    client.take(new, code, 500)
+    client.accounts.separate(old)
+    client.accounts.join(old, into=new)
+    assert left(client, code, old, new) == [0, 400]
+    client.void(old, code, id="job")
+    assert left(client, code, old, new) == [0, 700]
+
+
+def test_corrections_follow_the_credits_through_many_joins(client, code, old, new):
+    """The credits go to two accounts and back. The last join leaves them where they are."""
+    sell(client, code)
+    third = f"{code} third"
+    client.grant(old, code, 1_000, id="pack")
+    client.ingest([Event(old, code, 300, id="job"), Event(third, code, 0)])
+    for payer in (new, third, new):
+        client.accounts.join(old, into=payer)
+        client.take(payer, code, 100)
+        client.accounts.separate(old)
+    client.accounts.join(old, into=third, move_credits=False)
+    assert left(client, code, old, new, third) == [400, 0, 0]
+    client.corrections.apply(client.corrections.preview(code, ALWAYS, account=old, value=250), "less")
+    assert left(client, code, old, new, third) == [450, 0, 0]
+    client.corrections.revert(code, "less")
+    assert left(client, code, old, new, third) == [400, 0, 0]
+    client.corrections.apply(client.corrections.preview(code, ALWAYS, account=new), "none")
+    assert left(client, code, old, new, third) == [600, 0, 0]
+
+
+def test_the_use_of_a_reopened_grant_is_not_taken_from_its_moved_credits(client, code, old, new):
+    sell(client, code)
+    client.grant(old, code, 100, id="pack")
+    client.ingest(Event(new, code, 0, id="nothing"))
+    client.accounts.join(old, into=new)
+    client.change_grant(old, code, "pack", amount=50)
+    client.take(old, code, 20)
+    client.void(new, code, id="nothing")  # compares the moved credits at once
+    assert left(client, code, old, new) == [30, 100]
+
+
+def test_the_joins_that_move_credits_of_an_account_are_limited(client, code, old, new, monkeypatch):
+    monkeypatch.setattr("tallymark_protocol.rules.joins.EARLIER_MAX", 1)
+    sell(client, code)
+    client.grant(old, code, 100)
+    for _ in range(2):
+        client.accounts.join(old, into=new)
+        client.accounts.separate(old)
+    with pytest.raises(InvalidRequestError, match="--leave-credits"):
+        client.accounts.join(old, into=new)
+    client.accounts.join(old, into=new, move_credits=False)
+    assert left(client, code, old, new) == [100, 0]
+
+
 def test_corrected_usage_of_a_joined_account_is_paid_once(client, code, old, new):
     """The moved credits follow an amended event, and the event that a revert puts back."""
     sell(client, code)

@@ -61,10 +61,18 @@ def _grant_at_each_attempt() -> list[Patch]:
     return [(join_credits, "grant_event", grant_event)]
 
 
+def _forget_earlier_joins() -> list[Patch]:
+    async def kept(*_: Any) -> list[Any]:
+        return []
+
+    return [(join_admin.JoinAdmin, "_kept", kept)]
+
+
 ALL = [
     Mutation("list_the_joined_account_too", "JOIN-1", Options(), _list_the_joined_account_too),
     Mutation("add_sets_up", "JOIN-1", Options(), _add_sets_up),
     Mutation("tell_no_query_node", "JOIN-2", Options(), _tell_no_query_node),
     Mutation("join_sealed_periods", "JOIN-3", Options(), _join_sealed_periods),
     Mutation("grant_at_each_attempt", "JOIN-4", Options(), _grant_at_each_attempt),
+    Mutation("forget_earlier_joins", "JOIN-4", Options(), _forget_earlier_joins),
 ]

@@ -6,12 +6,14 @@ as periods. The day before yesterday is sealed from the start, and yesterday bec
 JOIN-1  every total, list, ranking and sum is that of a plain count over the stored events that aren't voided
 JOIN-2  the first question after a change goes by the change
 JOIN-3  a sealed day keeps the joins of the moment of its sealing, and a statement stays the same text
-JOIN-4  what accounts have left and what they have taken add up to what they were granted, and a joined account has nothing left
+JOIN-4  what accounts have left and what they have taken add up to what they were granted, also after takes are voided or
+        amended. A joined account has nothing left, except what that gives back to a grant which was used up
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -57,7 +59,8 @@ TODAY_NS = EPOCH_NS // DAY_NS * DAY_NS
 DAYS = [Period(TODAY_NS + day * DAY_NS, TODAY_NS + (day + 1) * DAY_NS) for day in (-2, -1, 0)]
 _LENGTH_NS = 4 * SECOND  # of the disturbed time
 _SKEW_NS = SECOND  # more than the clocks of stores differ from the world's
-_FAMILIES, _CHANGES, _CALLS = 2, 5, 120
+_FAMILIES, _CHANGES, _CALLS, _CORRECTED = 2, 7, 120, 6
+_POLLS_S = 5.0  # within which moved credits follow a correction
 _TIMEOUT_S = 30.0
 
 Into = dict[Any, Any]  # by joined account, the account that stays
@@ -175,6 +178,8 @@ class JoinSimulation(CallSimulation):
         self._voided: set[str] = set()  # likewise
         self._doubted: set[str] = set()  # the ids that callers have tried to void
         self._statements: dict[tuple[Any, str, Period], set[str]] = {}
+        self._takes: list[tuple[Any, str, int]] = []  # account, id and value
+        self._given_back = Counter[Any]()  # by account, the values of its corrected takes
         self._sealed_ns = 0  # when yesterday is sealed
         self._sealed_joins = 0
 
@@ -188,6 +193,7 @@ class JoinSimulation(CallSimulation):
             ),
             statements=len(self._statements),
             voids=len(self._voided),
+            given_back=len(self._given_back),
             # Families whose joins of yesterday are others than those at the end.
             sealed_joins=self._sealed_joins,
         )
@@ -215,6 +221,7 @@ class JoinSimulation(CallSimulation):
         self.role_faults.heal()
         self._go(lambda: all(family.is_over for family in self.families), "through with the changes")
         self._go(lambda: all(one.is_over for one in self._attempts) and self._is_at_rest(), "at rest")
+        self._do(cluster, self._correct_takes(cluster.auditor.client))
         self._do(cluster, self._check_at_rest(cluster.auditor.client))
         if self.operator is not None and self.operator.ended_ns:
             cluster.crash()
@@ -273,7 +280,8 @@ class JoinSimulation(CallSimulation):
             )
             return lambda client, seconds: self._void(client, event, seconds)
         if kind < 0.75:
-            value, name = rng.randint(1, 9), f"take {len(self._attempts)}"
+            value, name = rng.randint(1, 9), f"take {len(self._takes)}"
+            self._takes.append((account, name, value))
             return lambda client, seconds: client.take(account, SPENT, value, id=name, timeout=seconds)
         key = account, rng.choice(list(SEALED)), rng.choice((DAYS[0], DAYS[1], DAYS[1]))
         return lambda client, seconds: self._state(client, key, seconds)
@@ -289,6 +297,17 @@ class JoinSimulation(CallSimulation):
         except (InvalidRequestError, NotFoundError):
             return  # the event's day is sealed, or the event isn't stored
         self._voided.add(str(event.id))
+
+    async def _correct_takes(self, client: AsyncClient) -> None:
+        """Void or amend some takes, whose credits may have moved many times since, and let the gateways poll."""
+        for account, name, value in self.rng.sample(self._takes, min(len(self._takes), _CORRECTED)):
+            with contextlib.suppress(NotFoundError):  # the take was refused or lost
+                if self.rng.random() < 0.7:
+                    await client.void(account, SPENT, id=name, timeout=_TIMEOUT_S)
+                else:
+                    await client.amend(account, SPENT, id=name, value=value // 2, timeout=_TIMEOUT_S)
+                self._given_back[account] += value
+        await asyncio.sleep(_POLLS_S)
 
     async def _state(self, client: AsyncClient, key: tuple[Any, str, Period], seconds: float) -> None:
         try:
@@ -346,6 +365,7 @@ class JoinSimulation(CallSimulation):
     async def _check_restored(self, client: AsyncClient, operator: Operator) -> None:
         """A backup has the joins of its moment. Nobody repeats the changes whose credits were on their way."""
         into = await self._joins(client)
+        self._given_back.clear()
         for family in self.families:
             own = {one: stays for one, stays in into.items() if one in family.accounts}
             if own not in family.between(operator.began_ns, operator.ended_ns):
@@ -434,7 +454,11 @@ class JoinSimulation(CallSimulation):
             for one in family.accounts:
                 left[one] = (await client.entitlement(one, FEATURE, timeout=_TIMEOUT_S)).left
                 taken += (await client.query(one, SPENT, ALWAYS, alone=True, timeout=_TIMEOUT_S)).sum
-            if sum(left.values()) + taken != 3 * sum(GRANTS) or any(left[one] for one in left if one in into):
+            given_back = sum(self._given_back[one] for one in family.accounts)
+            if (
+                sum(left.values()) + taken != 3 * sum(GRANTS)
+                or sum(left[one] for one in left if one in into) > given_back
+            ):
                 raise SimulationError(
                     f"JOIN-4: with the joins {into} accounts have {left} left, and took {taken}"
                 )

@@ -19,7 +19,15 @@ def test_sim_joins(seeds: range) -> None:
 @pytest.mark.ci
 def test_sim_joins_have_everything_that_the_rules_are_about() -> None:
     happened = PROFILE.check(range(6))
-    assert happened.keys() >= {"changes", "statements", "voids", "archived", "restored", "sealed_joins"}
+    assert happened.keys() >= {
+        "changes",
+        "statements",
+        "voids",
+        "given_back",
+        "archived",
+        "restored",
+        "sealed_joins",
+    }
 
 
 @pytest.mark.ci

@@ -2,6 +2,8 @@
 
     joins/<account>   `JoinRecord` of an account that is or was joined into another account
     joins/version     no value; every join and separation writes this key
+    earlier_joins/<account>/<changes>
+                      `JoinRecord` of a join with credits, from the account's next join on
     joining           held under a lease while a gateway computes which periods a join or separation affects
 
 The records contain account numbers, but no names.
@@ -19,12 +21,18 @@ from tallymark_runtime.coordinator import Coordinator, Get, KeyValue
 
 JOINS: Final = b"joins/"
 JOINS_VERSION: Final = JOINS + b"version"
+EARLIER_JOINS: Final = b"earlier_joins/"
 JOINING: Final = b"joining"
 
 
 def join_key(account_id: int) -> bytes:
     """Return the key of an account's joins."""
     return JOINS + b"%d" % account_id
+
+
+def earlier_joins_prefix(account_id: int) -> bytes:
+    """Return what the keys of an account's earlier joins begin with."""
+    return EARLIER_JOINS + b"%d/" % account_id
 
 
 def join_records(items: Iterable[KeyValue]) -> dict[int, JoinRecord]:

@@ -8,7 +8,7 @@ each of which takes effect once, whichever process retries it:
 
 Between the steps the credits are in neither account. The amount that step 1 removed is derived from the grant's events and its
 balance. If a recount finds that more or less was used before the move, `rebalance` revises the new grant, effective from its
-start.
+start. A later move may have taken that grant's remainder on, and is revised in turn.
 """
 
 from __future__ import annotations
@@ -44,6 +44,9 @@ from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import JoinRecord
 from tallymark_protocol.values.identifiers import encode_event_id
+
+# By the account, the feature and the offset of a grant: the move that was last compared with it, and what was used of it then.
+Seen = dict[tuple[int, str, int], tuple[str, bytes]]
 
 
 class _GoneError(InvalidRequestError):
@@ -192,9 +195,7 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
     return await target.with_id(name)
 
 
-async def rebalance(
-    client: AsyncQueryCalls, join: JoinRecord, seen: dict[str, bytes], timeout: float | None
-) -> None:
+async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeout: float | None) -> None:
     """Have the moves of a join, and of its separation, follow what is now known to have been used before them.
 
     `seen` remembers that, so that a repeat reads no events.
@@ -205,26 +206,25 @@ async def rebalance(
         )
         name = _name_of(join, credit)
         with suppress(InvalidRequestError, NotFoundError):  # an account is erased, or an event is gone
-            if await _rebalance(own, credit.offset, other, name, seen):
-                seen.pop(f"{name}/back", None)
+            await _rebalance(own, credit.offset, other, name, seen)
             if not join.is_joined and join.moved:
                 await _rebalance(other, (await other.with_id(name)).offset, own, f"{name}/back", seen)
 
 
-async def _rebalance(
-    source: _Grants, offset: int, target: _Grants, name: str, seen: dict[str, bytes]
-) -> bool:
-    """Revise the grant that a move has made. Return whether its source was compared."""
+async def _rebalance(source: _Grants, offset: int, target: _Grants, name: str, seen: Seen) -> None:
+    """Revise the grant that a move has made."""
     client, timeout, feature = source.client, source.timeout, source.feature
     balance = await source.balance(offset)
-    if balance is None or seen.get(name) == balance.used:
-        return False
+    if balance is None or seen.get((source.account, feature, offset)) == (name, balance.used):
+        return
     made, used = await source.made_at(offset), int128.from_bytes(balance.used)
     assert made.id is not None, "`made_at` has checked"
     had, _ = await _amount_before(source, made, f"{name}/out")
-    revisions = await _revisions(target, await target.with_id(name))
+    moved = await target.with_id(name)
+    revisions = await _revisions(target, moved)
+    seen.pop((target.account, feature, moved.offset), None)  # this gateway or another one revises it
     difference = max(had - used, 0) - sum(revisions)
-    if had != UNLIMITED and difference:
+    if had != UNLIMITED and difference and not await _is_reopened(source, made, f"{name}/out"):
         if balance.amount > used:  # an earlier release has left the used amount to the grant
             closing = change_event(
                 source.account, feature, made.id, amount=0, id=f"{name}/out/{len(revisions)}"
@@ -236,9 +236,19 @@ async def _rebalance(
         try:
             granted(await client.ingest(event, timeout=timeout), feature)
         except AlreadyExistsError:  # another gateway has come first
+            return
+    seen[source.account, feature, offset] = name, balance.used
+
+
+async def _is_reopened(grants: _Grants, made: StoredEvent, closing: str) -> bool:
+    """Return whether a grant has got an amount after the event with an id. Then what is used of it isn't all from before the move."""
+    assert made.id is not None, "a grant has an id"
+    grant_id, closed = encode_event_id(made.id), await grants.with_id(closing)
+    async for event in grants.client._events(grants.question(closed.offset), grants.timeout):
+        terms = terms_of(int(event.value), event.properties)
+        if terms is not None and terms.changes == grant_id and terms.amount:
             return True
-    seen[name] = balance.used
-    return True
+    return False
 
 
 async def _revisions(grants: _Grants, made: StoredEvent) -> list[int]:
