@@ -72,3 +72,8 @@ def test_sim_a_late_event_right_after_a_void() -> None:
 def test_sim_a_snapshot_for_a_store_that_has_not_heard_of_an_erasure() -> None:
     """The store's archive was still off, so it installed the snapshot without the raw events below it."""
     erasures.PROFILE.check([7_061])
+
+
+def test_sim_a_load_that_is_replaced_before_its_call_is_retried() -> None:
+    """The retry of `loads.apply` raised NotFoundError for a version that its first attempt had applied."""
+    calls.PROFILE.check([7_700_094])

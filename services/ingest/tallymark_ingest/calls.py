@@ -35,11 +35,13 @@ from tallymark_ingest.operations.runner import Runner
 from tallymark_ingest.passed_changes import entry_for, pass_with_entry
 from tallymark_ingest.plan_admin import PlanAdmin
 from tallymark_ingest.refunds import refund
+from tallymark_ingest.sealed_loads import SealedLoads
 from tallymark_ingest.share_calls import ShareCalls
 from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.subscription_calls import SubscriptionCalls
 from tallymark_ingest.withdrawals import withdraw
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentList,
@@ -84,6 +86,7 @@ from tallymark_protocol.messages import (
     LoadApply,
     LoadCreate,
     LoadDiscard,
+    LoadInfo,
     LoadRevert,
     LoadsResult,
     MarksGet,
@@ -233,8 +236,16 @@ class GatewayCalls:
             store_events,
             stores.nodes.all_know_operations,
         )
+        self._sealed_loads = SealedLoads(
+            coordinator, clock, config.partition_count, self._loads, self._ask_leader, self.runner.connected
+        )
         self._operations = OperationCalls(
-            coordinator, clock, self.runner, self._loads, self._accounts.names_of
+            coordinator,
+            clock,
+            self.runner,
+            self._loads,
+            self._accounts.names_of,
+            self._sealed_loads.check_request,
         )
         self.moved_credits = MovedCredits(self._joins, self.runner.connected)
         self._shares = ShareCalls(
@@ -424,10 +435,30 @@ class GatewayCalls:
             loads = await answer_early(
                 call, self.actor_of(connection), self._loads, self._operations, self._rng
             )
+        if isinstance(call, LoadApply | LoadRevert):
+            loads = loads or await self._switch_load(connection, call)
         loads = loads or await self._loads.answer(call)
         if isinstance(call, LoadApply | LoadRevert | VoidsOpen):
             await self._commit_metrics(self._loads.revision)
         return loads
+
+    async def _switch_load(self, connection: ServerConnection, call: LoadApply | LoadRevert) -> LoadsResult:
+        """Apply or revert a load. A retry gets the answer of its first attempt, whatever has become of the load since."""
+        try:
+            if isinstance(call, LoadApply):  # an operation that undoes its revert of a load must not fail
+                is_step = self.actor_of(connection).is_operation
+                await self._sealed_loads.check(call.metric_code, call.name, call.code, only_staged=is_step)
+            return await self._loads.answer(call)
+        except TallymarkError as error:
+            entry = None if error.retriable else await self._audited.earlier_entry()
+            if entry is None:
+                raise
+        await self._loads.note_metric(call.metric_code)
+        state, at_ns = (
+            LoadState.APPLIED if isinstance(call, LoadApply) else LoadState.REVERTED,
+            entry.requested_ns,
+        )
+        return LoadsResult([LoadInfo(call.name, call.metric_code, state.value, call.code, "", at_ns, at_ns)])
 
     def _trim_audit_log(self) -> None:
         self.audit_log.trim()

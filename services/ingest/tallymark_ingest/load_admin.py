@@ -144,6 +144,11 @@ class LoadAdmin:
             f"the metric {call.metric_code!r} is being changed by another administrator at the same time"
         )
 
+    async def note_metric(self, code: str) -> None:
+        """Have `revision` cover the changes that other gateways have made to a metric's loads."""
+        if (item := await self._coordinator.get(metric_key(code))) is not None:
+            self.revision = max(self.revision, item.mod_revision)
+
     async def second_metrics(self, code: str) -> dict[str, MetricSchema]:
         """Return the metrics that count a metric's events as well, or once did."""
         found = await self._counting(code)

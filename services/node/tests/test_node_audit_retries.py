@@ -25,7 +25,7 @@ from tallymark.connections.gateways import Gateways
 from tallymark_ingest import audited_chunks
 from tallymark_ingest.audit_log import AuditLog
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.messages import CapSet, CapsResult
+from tallymark_protocol.messages import CapSet, CapsResult, LoadApply, LoadRevert
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.call_orders import LatestCalls
@@ -149,6 +149,31 @@ def test_a_retried_amendment_succeeds_though_its_event_is_voided_since(client, c
     lose_answer(monkeypatch, lambda: client.void(code, code, id="job"))
     assert client.amend(code, code, id="job", value=2).is_new
     assert (client.query(code, code, current_month()).total, kinds(client, code)) == (0, ["amend", "void"])
+
+
+@pytest.mark.parametrize("change", ["apply", "revert"])
+def test_a_retry_succeeds_though_its_version_of_a_load_is_replaced_since(
+    server, client, code, monkeypatch, change
+):
+    def stage(value):
+        load = client.loads.create(code, "file", replace=True)
+        client.ingest(Event(code, load.code, value))
+        return load.code
+
+    async def lose_and_replace(self, message, *args, **options):
+        if isinstance(message, LoadApply | LoadRevert):
+            monkeypatch.setattr(Gateways, "call", call)
+            await call(self, message, *args, **options)
+            await asyncio.to_thread(lambda: client.loads.apply(code, "file", stage(2)))
+        return await call(self, message, *args, **options)
+
+    first, call = stage(1), Gateways.call
+    if change == "revert":
+        client.loads.apply(code, "file")
+    with Client([server]) as caller:
+        monkeypatch.setattr(Gateways, "call", lose_and_replace)
+        assert getattr(caller.loads, change)(code, "file").applied_code == first
+    assert client.query(code, code, current_month()).total == 2
 
 
 def test_a_repeated_grant_stores_the_entry_that_its_first_call_left_out(client, code, monkeypatch):

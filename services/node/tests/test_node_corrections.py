@@ -185,7 +185,8 @@ def test_a_statement_stays_the_same(client, metric):
     )
     assert client.verify_statement(first.text) == []
     client.loads.revert(code, "kept")
-    client.loads.apply(code, "reverted")
+    with pytest.raises(InvalidRequestError, match="in sealed periods"):
+        client.loads.apply(code, "reverted")
     assert client.ingest([Event("acme", code, 1, timestamp=at)]).rejected[0].reason is Reason.PERIOD_SEALED
     assert (
         client.ingest([Event("acme", load.code, 1, timestamp=at)]).rejected[0].reason is Reason.PERIOD_SEALED

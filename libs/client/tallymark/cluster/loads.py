@@ -163,9 +163,10 @@ class AsyncLoads:
 
         Raises:
             NotFoundError: the metric has no such load, or a later version replaced this version.
-            InvalidRequestError: the version is incomplete.
+            InvalidRequestError: the version is incomplete, or has events in sealed periods.
         """
         wanted = self._begun.get((metric_code, name), "") if version is None else _code(version)
+        order = self._client._next_order()
 
         async def attempt(ask: Ask) -> Load:
             nonlocal wanted
@@ -173,7 +174,9 @@ class AsyncLoads:
             wanted = wanted or info.staged_code or info.code
             if wanted not in _applicable(info):
                 raise _ended(name)
-            found = _single(await ask(LoadApply(metric_code, name, wanted, info.changed_at_ns), LoadsResult))
+            found = _single(
+                await ask(LoadApply(metric_code, name, wanted, info.changed_at_ns, order), LoadsResult)
+            )
             if found.applied_code != wanted:
                 raise UnavailableError(
                     f"a server of an older release applied another version of the load {name!r}: finish the upgrade, and apply "
@@ -214,13 +217,15 @@ class AsyncLoads:
             NotFoundError: the metric has no such load, or another version was applied during the call.
             InvalidRequestError: the load was never applied.
         """
-        version = ""
+        version, order = "", self._client._next_order()
 
         async def attempt(ask: Ask) -> Load:
             nonlocal version
             info = await _read(ask, metric_code, name)
             version = version or info.code
-            return _single(await ask(LoadRevert(metric_code, name, version, info.changed_at_ns), LoadsResult))
+            return _single(
+                await ask(LoadRevert(metric_code, name, version, info.changed_at_ns, order), LoadsResult)
+            )
 
         return await change(self._client, attempt, timeout)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.single_changes import CallOrder
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.zones import ZoneTable
 
@@ -86,6 +87,7 @@ class LoadApply(Message, frozen=True, tag="load_apply"):
     name: str
     code: str = ""
     found_ns: int = -1
+    order: CallOrder = CallOrder()
 
 
 class LoadRevert(Message, frozen=True, tag="load_revert"):
@@ -95,6 +97,7 @@ class LoadRevert(Message, frozen=True, tag="load_revert"):
     name: str
     code: str = ""
     found_ns: int = -1
+    order: CallOrder = CallOrder()
 
 
 class LoadDiscard(Message, frozen=True, tag="load_discard"):

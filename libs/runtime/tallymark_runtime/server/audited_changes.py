@@ -25,7 +25,7 @@ from tallymark_runtime.auth.access import ACCESS, KEYS, Access, Caller, KeyRecor
 from tallymark_runtime.catalogs.joins import JOINS_VERSION
 from tallymark_runtime.catalogs.operations import OperationRecord, put_record, record_key
 from tallymark_runtime.catalogs.plans import PLANS
-from tallymark_runtime.cluster.records import FEATURES, LOADS, METRICS
+from tallymark_runtime.cluster.records import FEATURES, LOADS, METRICS, decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, Operation, Put, TxnResult
 from tallymark_runtime.coordinator.proxy import ForwardingCoordinator
 from tallymark_runtime.server.connection import ServerConnection
@@ -130,6 +130,9 @@ def _change_of(call: Call, access: Access | None) -> _Change | None:
     return None
 
 
+_WITH_ORDER: Final = (messages.KeyRenewTokens, messages.SenderResume, messages.LoadApply, messages.LoadRevert)
+
+
 class _Pending:
     """The entry that the running call's first change stores."""
 
@@ -159,7 +162,7 @@ class AuditedCoordinator(ForwardingCoordinator):
             return
         kind, now_ns = change.kind or str(call.__struct_config__.tag), self._clock.now_ns()
         # The retry of any other call finds its change made.
-        order = call.order if isinstance(call, messages.KeyRenewTokens | messages.SenderResume) else None
+        order = call.order if isinstance(call, _WITH_ORDER) else None
         entry = actor.entry(
             name_of(kind, [actor.key, order])
             if order is not None and order.client
@@ -177,6 +180,14 @@ class AuditedCoordinator(ForwardingCoordinator):
         finally:
             pending.entry = None  # tasks that the call has started keep its context
             _pending.reset(token)
+
+    async def earlier_entry(self) -> AuditEntry | None:
+        """Return the entry that an earlier attempt at the running call has stored with its change, if any."""
+        pending = _pending.get()
+        if pending is None or pending.entry is None:
+            return None
+        item = await self._inner.get(record_key(pending.entry.name))
+        return None if item is None else decode_value(OperationRecord, item).entry
 
     def _intercepts(self, operation: Operation) -> bool:
         pending = _pending.get()

@@ -79,11 +79,19 @@ class OperationCalls:
         runner: runs operations at this gateway.
         loads: knows the second metrics.
         names_of: returns the names of accounts.
+        check_loads: refuses a request whose loads can't be applied.
     """
 
     def __init__(
-        self, coordinator: Coordinator, clock: Clock, runner: Runner, loads: LoadAdmin, names_of: Names
+        self,
+        coordinator: Coordinator,
+        clock: Clock,
+        runner: Runner,
+        loads: LoadAdmin,
+        names_of: Names,
+        check_loads: Callable[[OperationRequest], Awaitable[None]],
     ) -> None:
+        self._check_loads = check_loads
         self._coordinator = coordinator
         self._clock = clock
         self._runner = runner
@@ -149,6 +157,7 @@ class OperationCalls:
         record = OperationRecord(
             await self._entry_of(name, request, actor), digest, request, rights_of(actor.grants)
         )
+        await self._check_loads(request)
         await check_nodes(
             self._coordinator, lambda node: node.knows_operations, "doesn't support operations", ALL_ROLES
         )

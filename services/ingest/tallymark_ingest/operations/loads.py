@@ -27,6 +27,8 @@ async def apply_loads(run: Run, request: LoadsRequest) -> Outcome:
                 await switch(run, LoadApply(code, request.name, version))
         except NotFoundError as error:  # the metric was deleted, or a later version applied: as if that came after this operation
             failures.append(f"{code!r} ({error.message})")
+        except InvalidRequestError as error:  # a period was sealed meanwhile
+            failures.append(f"{code!r} ({error.message})")
         run.advance(done, len(request.versions))
     if failures:
         raise NotFoundError(

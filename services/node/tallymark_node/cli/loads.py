@@ -77,11 +77,20 @@ async def apply(options: Options, metric: str, name: str, yes: bool) -> None:
     If the metric already has some of the load's events from another source, the command reports them and asks for
     confirmation.
     """
+    from tallymark_protocol.periods.boundaries import ALL_TIME
+
     async with connected(options) as client:
         version = await client.loads.get(metric, name)
         if not yes:
             await confirm_repeats(client, metric, name, version.code)
-        _tell(options, await client.loads.apply(metric, name, version), "counts")
+        found = await client.loads.apply(metric, name, version)
+        what = "counts"
+        if (await client.metrics.get(metric)).grace_seconds is not None:
+            if not (await client.query(None, found.code, ALL_TIME)).count:
+                what += ", but has no events"
+            if version.applied_code not in {"", found.code}:
+                what += "; sealed periods keep its earlier version"
+    _tell(options, found, what)
 
 
 @loads.command()

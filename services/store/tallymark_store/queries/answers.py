@@ -401,7 +401,11 @@ class Reads:
             return as_of if slot < 0 else self._questions.metric(slot).first_offset
 
         def shown(event: EventRecord) -> EventRecord | None:
-            found = None if erased.offset_of(event.account_id) >= 0 else counted.shown(event)
+            if erased.offset_of(event.account_id) >= 0:
+                return None
+            if event.metric_code == code and event.verdict == Reason.PERIOD_SEALED:  # also of a staged load
+                return event
+            found = counted.shown(event)
             if found is None or is_internal(found.metric_code):
                 return None
             is_deleted = found.verdict == Reason.ACCEPTED and found.offset < first_offset(event.metric_code)
