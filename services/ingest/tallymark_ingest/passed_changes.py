@@ -64,7 +64,7 @@ def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
     if isinstance(call, AdjustmentSettle):
         subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"
         return entry("settle", subject, call.account_id, [call.metric_code], subject)
-    if isinstance(call, CorrectionApply | CorrectionRevert):
+    if isinstance(call, CorrectionApply | CorrectionRevert) and not call.is_dry_run:
         terms = call.terms
         kind, reason = ("correct", terms.reason) if isinstance(call, CorrectionApply) else ("revert", "")
         return entry(kind, terms.name, terms.choice.account_id, [terms.metric_code], terms.name, reason)

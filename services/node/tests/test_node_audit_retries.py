@@ -14,18 +14,30 @@ from tallymark import (
     Client,
     Draw,
     Event,
+    EventSource,
     Feature,
     MetricSchema,
     Plan,
     TallymarkError,
     UnavailableError,
     current_month,
+    last_month,
 )
 from tallymark.connections.gateways import Gateways
 from tallymark_ingest import audited_chunks
 from tallymark_ingest.audit_log import AuditLog
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.messages import CapSet, CapsResult, LoadApply, LoadRevert
+from tallymark_protocol.messages import (
+    CapSet,
+    CapsResult,
+    ClosingStep,
+    CorrectionApply,
+    CorrectionRevert,
+    LoadApply,
+    LoadRevert,
+    MigrationStep,
+)
+from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.call_orders import LatestCalls
@@ -73,6 +85,18 @@ def lose_answer(monkeypatch, meanwhile=None):
         raise UnavailableError("the leader has died")
 
     monkeypatch.setattr(PeerClient, "call", ask_and_lose)
+
+
+def repeat_steps(monkeypatch, kind):
+    """Have operations make each step of a kind twice, and get only the second answer."""
+    call = Gateways.call
+
+    async def call_twice(self, message, *args, **options):
+        if isinstance(message, kind):
+            await call(self, message, *args, **options)
+        return await call(self, message, *args, **options)
+
+    monkeypatch.setattr(Gateways, "call", call_twice)
 
 
 def kinds(client, account):
@@ -174,6 +198,42 @@ def test_a_retry_succeeds_though_its_version_of_a_load_is_replaced_since(
         monkeypatch.setattr(Gateways, "call", lose_and_replace)
         assert getattr(caller.loads, change)(code, "file").applied_code == first
     assert client.query(code, code, current_month()).total == 2
+
+
+def test_a_migration_counts_the_accounts_of_steps_whose_answers_are_lost(client, code, monkeypatch):
+    for account in range(3):
+        client.subscribe(f"{code} {account}", code)
+    client.plans.update(Plan(code, {code: Allowance(50)}))
+    repeat_steps(monkeypatch, MigrationStep)
+    assert [client.plans.migrate(code).scheduled for _ in range(2)] == [{1: 3}, {}]
+    assert sum(one.kind == "migrate" for one in client.operations.list()) == 1
+
+
+@pytest.mark.ci
+def test_a_correction_counts_the_totals_of_steps_whose_answers_are_lost(client, code, monkeypatch):
+    """The revert still has a metric backfilled again that lacks the events."""
+    client.ingest([Event(f"{code} {account}", code, 5) for account in range(3)])
+    repeat_steps(monkeypatch, CorrectionApply | CorrectionRevert)
+    applied = client.corrections.apply(client.corrections.preview(code, ALL_TIME), "wrong")
+    copy = MetricSchema(code=f"{code}.copy", agg_type=AggType.SUM, source=EventSource(metric=code))
+    client.backfill(client.metrics.create(copy).code)
+    reverted = client.corrections.revert(code, "wrong")
+    assert [(one.is_new, one.events, one.change_count) for one in (applied, reverted)] == [(True, 3, 3)] * 2
+    assert reverted.uncorrected == [copy.code]
+    assert sum(row.value.total for row in client.list_billed(copy.code, "month")) == 15
+
+
+@pytest.mark.ci
+def test_a_closing_counts_the_bills_of_steps_whose_answers_are_lost(client, code, monkeypatch):
+    """The empty bill of a joined account is stored, and isn't counted."""
+    at = client.query(code, code, last_month()).period.start_ns
+    client.ingest([Event(account, code, 5, at) for account in range(3)])
+    client.accounts.join(0, into=1)
+    client.close_bills("last-month", account=2)
+    repeat_steps(monkeypatch, ClosingStep)
+    closed = client.close_bills("last-month")
+    assert (closed.closed, closed.closed_before) == (1, 1)
+    assert sum(one.kind == "close" for one in client.operations.list()) == 2
 
 
 def test_a_repeated_grant_stores_the_entry_that_its_first_call_left_out(client, code, monkeypatch):

@@ -222,7 +222,7 @@ class AsyncCorrections:
 
     async def _ask(
         self,
-        kind: type[messages.CorrectionPreview],
+        kind: Callable[[int, CorrectionTerms, int], messages.CorrectionPreview],
         terms: CorrectionTerms,
         partitions: Iterable[int],
         timeout: float | None,

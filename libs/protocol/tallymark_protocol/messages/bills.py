@@ -153,6 +153,9 @@ class ClosingStep(Message, frozen=True, tag="closing_step"):
     after: int = -1  # the last account of the page before
     end: ClosingEnd | None = None
     operation: str = ""
+    began_ns: dict[
+        int, int
+    ] = {}  # as `begin` has answered: an earlier attempt has closed the bills that were closed later
 
 
 class ClosingResult(Message, frozen=True):
@@ -166,6 +169,7 @@ class ClosingResult(Message, frozen=True):
     has_calendar: bool = True  # as in ClosingEnd
     offsets: dict[int, int] = {}  # of the step `begin`, by partition
     is_new: bool = True  # False: there was nothing to do
+    began_ns: dict[int, int] = {}  # of the step `begin`, by partition the time of its log
 
 
 # ---------------------------------------------------------------- between query nodes and stores
@@ -298,6 +302,7 @@ class BillsChanged(Message, frozen=True):
     as_of: int
     refused: list[int] = []  # accounts
     is_new: bool = True
+    log_ns: int = 0  # the append time of the log's last record
 
 
 BillsChange = BillsWatch | ClosingEnd | BillsAdjust | MarksClear

@@ -53,6 +53,7 @@ class CorrectionPreview(Message, frozen=True, tag="correction_preview"):
     partition: int
     terms: CorrectionTerms
     token: int  # chosen at random; a call with the same token asks for the same work
+    is_dry_run: bool = False  # of the next two calls: only say what the call would change
 
 
 class CorrectionApply(CorrectionPreview, frozen=True, tag="correction_apply"):

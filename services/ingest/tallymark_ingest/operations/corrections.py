@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import itertools
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -67,6 +68,9 @@ class _Findings(msgspec.Struct, frozen=True):
     open_ns: int = 0  # from which event time on no period was sealed
     is_load_due: bool = False  # whether all partitions have the correction
     failure: WireError | None = None  # why the operation undoes its steps
+    effect: CorrectionEffect | None = (
+        None  # the counts of a dry run: a repeated step counts only what was left to do
+    )
 
 
 # ---------------------------------------------------------------- a correction
@@ -86,6 +90,7 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
             plan = await _plan_for(run, terms, known, request.load_version)
             await run.save(plan)
         try:
+            plan = await _with_effect(run, plan, CorrectionApply, terms)
             effects = await _in_partitions(run, CorrectionApply, terms)
             if plan.load_version:
                 await run.save(msgspec.structs.replace(plan, is_load_due=True))
@@ -96,7 +101,7 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
             plan = msgspec.structs.replace(plan, failure=to_wire(error))
             await run.save(plan)
         else:
-            return _outcome(terms, await _reviewed(run, terms, effects), is_new=plan.is_new)
+            return _outcome(terms, await _reviewed(run, terms, effects), plan)
     assert plan.failure is not None, "the operation undoes its steps"
     # A released SDK gets that advice, and has to follow it.
     cause = plan.failure.message.removesuffix(f": revert the correction {request.terms.name!r}")
@@ -211,9 +216,10 @@ async def revert(run: Run, request: RevertRequest) -> Outcome:
         if plan.load_version:
             await loads.switch(run, LoadRevert(code, terms.with_load, plan.load_version))
         try:
+            plan = await _with_effect(run, plan, CorrectionRevert, terms)
             effects = await _in_partitions(run, CorrectionRevert, terms)
-            await _backfill_again(run, {code for effect in effects for code in effect.uncorrected})
-            return _outcome(terms, await _reviewed(run, terms, effects), is_new=plan.is_new)
+            await _backfill_again(run, _sum([*effects, plan.effect or CorrectionEffect()]).uncorrected)
+            return _outcome(terms, await _reviewed(run, terms, effects), plan)
         except TallymarkError as error:
             if is_transient(error) or not plan.load_version:
                 raise
@@ -229,9 +235,9 @@ async def revert(run: Run, request: RevertRequest) -> Outcome:
     raise _error_of(plan.failure, "")
 
 
-async def _backfill_again(run: Run, codes: set[str]) -> None:
+async def _backfill_again(run: Run, codes: Sequence[str]) -> None:
     """Submit the backfills that have left out the events which a revert has put back. They run after the revert."""
-    for code in sorted(codes):
+    for code in codes:
         name = (
             "backfill-"
             + hashlib.blake2b(f"{run.record.entry.name} {code}".encode(), digest_size=8).hexdigest()
@@ -315,6 +321,21 @@ def _voided(found: VoidResult) -> Outcome:
 # ---------------------------------------------------------------- all of them
 
 
+async def _with_effect(
+    run: Run, plan: _Findings, kind: type[CorrectionPreview], terms: CorrectionTerms
+) -> _Findings:
+    """Return saved findings that have what the partitions are about to change."""
+    if plan.effect is not None or not plan.is_new:
+        return plan
+    dry_run = partial(kind, is_dry_run=True)
+    effects = await run.client.corrections._ask(
+        dry_run, terms, sorted(terms.until), STEP_S, lambda _: run.heartbeat()
+    )
+    covered = _sum([covered_effect(one, current_grants().metrics) for one in effects])
+    effect = msgspec.structs.replace(covered, uncorrected=_sum(effects).uncorrected)
+    return await run.save(msgspec.structs.replace(plan, effect=effect))
+
+
 async def _in_partitions(
     run: Run, kind: type[CorrectionPreview], terms: CorrectionTerms
 ) -> Sequence[CorrectionEffect]:
@@ -341,18 +362,32 @@ async def _reviewed(
     return effects
 
 
-def _outcome(terms: CorrectionTerms, effects: Sequence[CorrectionEffect], *, is_new: bool) -> Outcome:
-    grants = current_grants()
+def _sum(effects: Sequence[CorrectionEffect]) -> CorrectionEffect:
+    """Return the counts of some effects."""
+    return CorrectionEffect(
+        events=sum(effect.events for effect in effects),
+        out_already=sum(effect.out_already for effect in effects),
+        change_count=sum(effect.change_count for effect in effects),
+        uncorrected=sorted({code for effect in effects for code in effect.uncorrected}),
+    )
+
+
+def _outcome(terms: CorrectionTerms, effects: Sequence[CorrectionEffect], plan: _Findings) -> Outcome:
+    grants, is_new = current_grants(), plan.is_new
     shown = [
         msgspec.structs.replace(covered_effect(effect, grants.metrics), is_new=is_new) for effect in effects
     ]
-    brief = CorrectionEffect(
-        events=sum(effect.events for effect in shown),
-        out_already=sum(effect.out_already for effect in shown),
-        change_count=sum(effect.change_count for effect in shown),
-        uncorrected=sorted({code for effect in shown for code in effect.uncorrected}),
-        is_new=is_new,
-    )
+    brief = _sum(shown)
+    if plan.effect is not None and (
+        brief.events < plan.effect.events or not all(one.is_new for one in effects)
+    ):
+        brief = covered_effect(plan.effect, grants.metrics)  # an earlier attempt has done some of the work
+        shown = [
+            msgspec.structs.replace(
+                brief, changes=[change for one in shown for change in one.changes], is_new=is_new
+            )
+        ]
+    brief = msgspec.structs.replace(brief, is_new=is_new)
     return Outcome(is_new, CorrectionResult(None, [brief]), CorrectionResult(terms, shown))
 
 

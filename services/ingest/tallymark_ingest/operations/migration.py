@@ -1,4 +1,8 @@
-"""The steps that move a plan's subscribers to another version; each partition's leader executes its own steps."""
+"""The steps that move a plan's subscribers to another version; each partition's leader executes its own steps.
+
+A repeated step skips the accounts that its first attempt has migrated. The operation therefore counts the accounts that are due
+before it changes any.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +16,51 @@ from tallymark_protocol.messages import MigrateRequest, MigrationResult, Migrati
 
 class _State(msgspec.Struct, frozen=True):
     partition_count: int
-    result: MigrationResult
+    result: MigrationResult  # the sum of the steps' answers
     partition: int = 0
     cursor: int = 0
+    due: MigrationResult | None = None  # before the first change
 
 
 async def migrate(run: Run, request: MigrateRequest) -> Outcome:
     """Migrate the subscribers of one partition after the other."""
     count, state = run.partitioning.partition_count, run.saved(_State)
-    if state is None or state.partition_count != count:  # or the cluster has moved
-        state = _State(count, MigrationResult(request.version) if state is None else state.result)
+    if state is None:
+        state = counted = _State(count, MigrationResult(request.version))
+        while counted.partition < count:
+            counted, _ = await _step(run, request, counted, is_preview=True)
+        state = await run.save(msgspec.structs.replace(state, due=counted.result))
+    elif state.partition_count != count:  # the cluster has moved
+        state = _State(count, state.result, due=state.due)
     while state.partition < count:
-        step = MigrationStep(
-            state.partition, request.plan, request.version, request.from_version, request.when, state.cursor
-        )
-        page: MigrationResult = await run.client._call(step, MigrationResult, STEP_S)
-        result = MigrationResult(
-            request.version,
-            dict(Counter(state.result.at_once) + Counter(page.at_once)),
-            dict(Counter(state.result.scheduled) + Counter(page.scheduled)),
-        )
-        state = _State(count, result, state.partition + (page.cursor < 0), max(page.cursor, 0))
+        state, size = await _step(run, request, state, is_preview=False)
         run.note(state)
-        run.advance(state.partition * 100 + state.cursor * 100 // max(page.size, 1), count * 100)
-        run.heartbeat()
-    return Outcome(result=state.result)
+        run.advance(state.partition * 100 + state.cursor * 100 // max(size, 1), count * 100)
+    result = max(state.result, state.due or state.result, key=_accounts)
+    return Outcome(_accounts(result) > 0, result)
+
+
+async def _step(run: Run, request: MigrateRequest, state: _State, *, is_preview: bool) -> tuple[_State, int]:
+    """Return the state after the next step, and the highest cursor of the step's partition."""
+    step = MigrationStep(
+        state.partition,
+        request.plan,
+        request.version,
+        request.from_version,
+        request.when,
+        state.cursor,
+        is_preview,
+    )
+    page: MigrationResult = await run.client._call(step, MigrationResult, STEP_S)
+    result = MigrationResult(
+        request.version,
+        dict(Counter(state.result.at_once) + Counter(page.at_once)),
+        dict(Counter(state.result.scheduled) + Counter(page.scheduled)),
+    )
+    run.heartbeat()
+    partition, cursor = state.partition + (page.cursor < 0), max(page.cursor, 0)
+    return msgspec.structs.replace(state, result=result, partition=partition, cursor=cursor), page.size
+
+
+def _accounts(result: MigrationResult) -> int:
+    return sum(result.at_once.values()) + sum(result.scheduled.values())

@@ -32,6 +32,8 @@ class _State(msgspec.Struct, frozen=True):
     skipped: list[int] = []  # accounts of this partition
     has_calendar: bool = True
     result: ClosingResult = ClosingResult(is_new=False)
+    began_ns: dict[int, int] = {}  # as in ClosingStep
+    is_paged: bool = False  # whether only the partition's last step is left
 
 
 async def close(run: Run, request: CloseRequest) -> Outcome:
@@ -44,21 +46,37 @@ async def close(run: Run, request: CloseRequest) -> Outcome:
         if ended_ns <= month_bounds(request.month).start_ns:
             raise InvalidRequestError(f"no bill of {month_name(request.month)} has ended yet")
         begun = await _step(run, ClosingStep("begin", request.month, ended_ns, account))
-        state = await run.save(_State(ended_ns, begun.offsets))
+        state = await run.save(_State(ended_ns, begun.offsets, began_ns=_began_ns(state, begun, count)))
     if state.partition < 0:
         await client._query(BillsReview(account, operation=run.record.entry.name), BillsPage, _STEP_S)
         state = await run.save(msgspec.structs.replace(state, partition=0))
     while state.partition < (count if account is None else 1):
         run.advance(state.partition * 100 + (state.after + 1) * 100 // 2**64, count * 100)
-        page = await _step(
-            run, ClosingStep("page", request.month, state.ended_ns, account, state.partition, state.after)
-        )
-        state = _with_page(state, page)
-        if page.after is None:
+        if state.is_paged:
+            if account is None:
+                await run.save(state)  # after the last step, a page would list the empty bills as closed
             state = await _end_partition(run, request, state)
+        else:
+            step = ClosingStep(
+                "page",
+                request.month,
+                state.ended_ns,
+                account,
+                state.partition,
+                state.after,
+                began_ns=state.began_ns,
+            )
+            state = _with_page(state, await _step(run, step))
         run.note(state)
         run.heartbeat()
     return _outcome(request, state.result)
+
+
+def _began_ns(before_move: _State | None, begun: ClosingResult, count: int) -> dict[int, int]:
+    """Return by partition when the closing has begun. The successors of a partition go on with its log."""
+    if before_move is None or len(before_move.began_ns) != len(before_move.offsets):
+        return begun.began_ns
+    return {one: before_move.began_ns[one % len(before_move.offsets)] for one in range(count)}
 
 
 def _with_page(state: _State, page: ClosingResult) -> _State:
@@ -86,6 +104,7 @@ def _with_page(state: _State, page: ClosingResult) -> _State:
         skipped=state.skipped + [one.account_id for one in page.unanswered],
         has_calendar=state.has_calendar and page.has_calendar,
         result=result,
+        is_paged=page.after is None,
     )
 
 
@@ -99,7 +118,7 @@ async def _end_partition(run: Run, request: CloseRequest, state: _State) -> _Sta
             run, ClosingStep("end", request.month, state.ended_ns, None, state.partition, end=end)
         )
         result = msgspec.structs.replace(result, is_new=result.is_new or (ended.is_new and not request.days))
-    return _State(state.ended_ns, state.offsets, state.partition + 1, result=result)
+    return _State(state.ended_ns, state.offsets, state.partition + 1, result=result, began_ns=state.began_ns)
 
 
 def _outcome(request: CloseRequest, result: ClosingResult) -> Outcome:

@@ -27,6 +27,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.periods.account_months import MARGIN_NS
 from tallymark_protocol.periods.bill_periods import month_bounds, month_spec
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import is_empty
 from tallymark_query.bills.dependencies import Surroundings
@@ -62,8 +63,10 @@ class Closing:
         partitions = set(range(self._reader.partition_count))
         if call.account_id is not None:
             partitions = set(map(self._reader.home, (call.account_id, *joins.joined_into(call.account_id))))
+        begun = {one: await self._change(one, watch) for one in sorted(partitions)}
         return ClosingResult(
-            offsets={one: (await self._change(one, watch)).as_of for one in sorted(partitions)}
+            offsets={one: changed.as_of for one, changed in begun.items()},
+            began_ns={one: changed.log_ns for one, changed in begun.items() if changed.log_ns},
         )
 
     async def _page(self, call: ClosingStep, joins: Joins) -> ClosingResult:
@@ -87,15 +90,32 @@ class Closing:
         if bills:
             await self._store(partition, call.month, page, bills, joins)
         states = [bill.state for bill in page.bills]
+        began_ns = call.began_ns.get(partition, TIME_END_NS)
+        earlier = [
+            bill for bill in page.bills if bill.closed_ns > began_ns
+        ]  # of an earlier attempt at this step
         return ClosingResult(
-            sum(account is not None or not is_empty(bill) for bill in bills),
-            states.count("closed"),
+            sum(account is not None or not is_empty(bill) for bill in bills)
+            + len(earlier)
+            - (await self._empty_among(partition, read, earlier, joins) if account is None else 0),
+            states.count("closed") - len(earlier),
             states.count("running"),
             page.unanswered,
             page.stored.after,
             page.stored.has_calendar,
-            is_new=bool(bills),
+            is_new=bool(bills or earlier),
         )
+
+    async def _empty_among(
+        self, partition: int, read: BillsRead, closed: list[BillInfo], joins: Joins
+    ) -> int:
+        """Return how many of some closed bills are empty. Only those of joined accounts are stored empty."""
+        wanted = {(bill.account_id, bill.end_ns) for bill in closed if bill.account_id in joins.accounts}
+        if not wanted:
+            return 0
+        read = BillsRead(read.asked, View.SHOWN, sorted({account for account, _ in wanted}))
+        shown = (await self._reader.read(partition, read, joins)).bills
+        return len(wanted - {(bill.account_id, bill.end_ns) for bill in shown if not is_empty(bill)})
 
     async def _store(
         self, partition: int, month: int, page: Page, bills: list[BillInfo], joins: Joins

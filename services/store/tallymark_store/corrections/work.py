@@ -220,7 +220,7 @@ class Work:
         plan = await reader.offload(planner.applied, chosen, copies, voided)
         self._check_room(plan, len(out))
         changes = await changes_of(reader, plan)
-        if not is_preview:
+        if not is_preview and not self._call.is_dry_run:
             await self._write(reader, plan, changes)
         examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
         firsts = [chooser.firsts[chooser.content(held.event)] for held in examples if choice.repeats]
@@ -247,7 +247,8 @@ class Work:
             (await self._planner(reader, known.terms)).reverted, known, events, voided
         )
         changes = await changes_of(reader, plan)
-        await self._write(reader, plan, changes)
+        if not self._call.is_dry_run:
+            await self._write(reader, plan, changes)
         uncorrected = _backfilled_since(reader.metrics, known) if events else []
         return msgspec.structs.replace(self._effect(plan, changes), uncorrected=uncorrected)
 

@@ -225,12 +225,16 @@ class BillCalls:
             if is_new := call.until_ns > bills.marks.until_ns:
                 append(partition, call)
         elif isinstance(call, ClosingEnd):
-            if is_new := not any(one.includes(call) for one in bills.closed.closings.get(call.month, ())):
+            closings = bills.closed.closings.get(call.month, ())
+            if is_new := not any(one.includes(call) for one in closings):
                 append(partition, call)
+            is_new |= any(
+                (one.end.began, one.end.ended_ns) == (call.began, call.ended_ns) for one in closings
+            )
         else:
             append(partition, call)
         await self._corrections.wait_folded(partition)
-        return BillsChanged(partition.applied, refused, is_new)
+        return BillsChanged(partition.applied, refused, is_new, partition.judged.last_append_ns)
 
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
         """Write the pages of some bills. Return the accounts that have got a billing day since the read, or whose bills are closed."""
