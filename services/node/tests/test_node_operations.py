@@ -20,6 +20,7 @@ from tallymark import (
     InvalidRequestError,
     MetricSchema,
     NotAllowedError,
+    NotFoundError,
     UnavailableError,
 )
 from tallymark_api import limits
@@ -270,7 +271,10 @@ def test_no_key_reads_changes_or_forges_entries(server, client, code):
             caller.accounts.erase(NO_ACCOUNT)
         with pytest.raises(InvalidRequestError, match="names no metric"):
             call(OperationSubmit(entry.name, messages.SettleRequest({}, number, settlement), 1_000))
-        call(OperationSubmit(entry.name, messages.SettleRequest({code: []}, number, settlement), 1_000))
+        with pytest.raises(NotFoundError, match="has no adjustment"):
+            call(
+                OperationSubmit(entry.name, messages.SettleRequest({code: ["x"]}, number, settlement), 1_000)
+            )
     assert [one.kind for one in client.operations.list(account=code)] == ["settle", "void"]
 
 
