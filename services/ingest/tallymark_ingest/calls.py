@@ -223,7 +223,9 @@ class GatewayCalls:
             cluster_mark=lambda: identity_of(asyncio.get_running_loop()).mark,
             has_admin_key=lambda: guard.access is not None and guard.access.has_admin_key,
         )
-        self.cluster = ClusterAdmin(coordinator, clock, rng, software=config.node_id)
+        self.cluster = ClusterAdmin(
+            coordinator, clock, rng, software=config.node_id, lasting_id=config.lasting_id
+        )
         self.runner = Runner(coordinator, clock, rng, self._partitioning, new_client, self._trim_audit_log)
         self.audit_log: AuditLog = AuditLog(
             coordinator,

@@ -47,12 +47,13 @@ from tallymark_runtime.cluster.assignments import (
     assignment_key,
     draining_key,
 )
-from tallymark_runtime.cluster.epochs import raise_base, read_base
+from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.placement import PLACEMENT, Placement, store_nodes
 from tallymark_runtime.cluster.planner import StoreNode, drained, moves, rebalanced, replaced
-from tallymark_runtime.cluster.records import Node, decode_value
+from tallymark_runtime.cluster.records import CLUSTER, Cluster, Node, decode_value
 from tallymark_runtime.coordinator.port import Coordinator, Delete, KeyValue, Operation, Put, unchanged
 from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.recovery.records import HOW_TO_RECOVER, begin_recovery
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.system.clock import Clock
 
@@ -98,9 +99,21 @@ class _Change(msgspec.Struct, frozen=True):
 
 
 class ClusterAdmin:
-    """Answers the Cluster calls. Close it at the end."""
+    """Answers the Cluster calls.
 
-    def __init__(self, coordinator: Coordinator, clock: Clock, rng: random.Random, *, software: str) -> None:
+    Close it at the end. `lasting_id` is that of the gateway's cluster, if it is known.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        clock: Clock,
+        rng: random.Random,
+        *,
+        software: str,
+        lasting_id: str = "",
+    ) -> None:
+        self._lasting_id = lasting_id
         self._coordinator = coordinator
         self._clock = clock
         self._rng = rng
@@ -253,12 +266,18 @@ class ClusterAdmin:
         return await self._change(plan)
 
     async def recover(self) -> ClusterChange:
-        """Raise the epoch base, after the coordinator was restored from a backup; see `epochs`.
+        """Begin a recovery, after the coordinator was restored from a snapshot; see `begin_recovery`.
 
         Raises:
-            InvalidRequestError: this gateway's clock is wrong.
+            InvalidRequestError: this gateway's clock is wrong, or the coordinator has lost the cluster.
             UnavailableError: the coordinator can't be reached.
         """
+        item = await self._coordinator.get(CLUSTER)
+        if self._lasting_id and (item is None or decode_value(Cluster, item).lasting_id != self._lasting_id):
+            # Such a coordinator has no keys either, by which the gateway could tell an administrator.
+            raise InvalidRequestError(
+                f"etcd no longer has this gateway's cluster: stop all roles, and {HOW_TO_RECOVER}"
+            )
         seen = 0
         try:
             answers = await self._ask_stores(await self._read())
@@ -267,9 +286,9 @@ class ClusterAdmin:
         for answer in answers.values():
             if isinstance(answer, StatusResult):
                 seen = max([seen, *(partition.epoch for partition in answer.partitions)])
-        before, after = await raise_base(self._coordinator, self._clock.now_ns(), seen=seen)
-        _log.warning("the epoch base was raised from %d to %d", before, after)
-        return ClusterChange([], epoch_base=after)
+        base = await begin_recovery(self._coordinator, self._clock.now_ns(), seen=seen)
+        _log.warning("a recovery has begun, with the epoch base %d", base)
+        return ClusterChange([], epoch_base=base)
 
     async def end_restore(self) -> ClusterInfo:
         """Let every partition's leader seal periods by log time again, and return the new status.

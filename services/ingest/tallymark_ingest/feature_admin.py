@@ -69,6 +69,7 @@ from tallymark_runtime.coordinator.port import (
     absent,
     unchanged,
 )
+from tallymark_runtime.recovery.records import take_regained
 
 FeatureCall = FeatureCreate | FeatureUpdate | FeatureDelete | FeatureList
 FEATURE_CALLS: Final = (FeatureCreate, FeatureUpdate, FeatureDelete, FeatureList)
@@ -118,6 +119,8 @@ class FeatureAdmin:
             present = await self._coordinator.get(key)
             if present is not None:
                 identical = feature_of(present).feature == feature
+                if identical and await take_regained(self._coordinator, FEATURES, feature.code):
+                    return feature
                 how = (
                     "with the same definition"
                     if identical

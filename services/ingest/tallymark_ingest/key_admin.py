@@ -182,7 +182,7 @@ class KeyAdmin:
             found = await self._coordinator.get(key)
             if found is None:
                 raise NotFoundError(f"no key has the name {call.name!r:.80}")
-            check_same(found, call.as_of, f"the key {call.name!r:.80}")
+            await check_same(self._coordinator, found, call.as_of, f"the key {call.name!r:.80}")
             conditions = [unchanged(found), *await self._others_administer(found)]
             if (await self._coordinator.txn(conditions, [Delete(key)])).succeeded:
                 return KeysResult([_info(decode_value(KeyRecord, found))])

@@ -76,6 +76,7 @@ from tallymark_runtime.coordinator.port import (
     absent,
     unchanged,
 )
+from tallymark_runtime.recovery.records import take_regained
 
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _SEALED_MAX: Final = 100  # loads whose records one transaction changes
@@ -220,6 +221,8 @@ class MetricsAdmin:
         found = _whole(result.results[0][0], _by_key(*result.results[1:]))
         self.revision = max(self.revision, result.results[0][0].mod_revision)
         identical = _is_same(found.schema, schema)
+        if identical and await take_regained(self._coordinator, METRICS, schema.code):
+            return found
         raise AlreadyExistsError(
             f"the metric {schema.code!r} exists already"
             + (

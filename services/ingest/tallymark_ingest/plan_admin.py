@@ -41,7 +41,14 @@ from tallymark_protocol.messages import (
     PlanUpdate,
 )
 from tallymark_protocol.model import Allowance, Plan
-from tallymark_runtime.catalogs.plans import PLANS_VERSION, PlanVersions, plan_key, read_plans, unknown_plan
+from tallymark_runtime.catalogs.plans import (
+    PLANS,
+    PLANS_VERSION,
+    PlanVersions,
+    plan_key,
+    read_plans,
+    unknown_plan,
+)
 from tallymark_runtime.cluster.late_changes import changed
 from tallymark_runtime.cluster.records import feature_key, feature_of
 from tallymark_runtime.coordinator.port import (
@@ -54,6 +61,7 @@ from tallymark_runtime.coordinator.port import (
     Put,
     unchanged,
 )
+from tallymark_runtime.recovery.records import take_regained
 
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _REMOVED_MAX: Final = 16  # versions in one transaction, beside the default allowances of two versions
@@ -109,7 +117,9 @@ class PlanAdmin:
             raise unknown_plan(code)
         if old is not None and not isinstance(call, PlanDelete):
             is_same = is_same_definition(call.plan, old.plan)
-            if isinstance(call, PlanCreate):
+            if isinstance(call, PlanCreate) and not (
+                is_same and await take_regained(self._coordinator, PLANS, code)
+            ):
                 raise _exists(code, is_same=is_same)
             if is_same:
                 return old.plan

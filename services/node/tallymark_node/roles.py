@@ -23,6 +23,7 @@ from tallymark_runtime.cluster.catalog import register
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.cluster.records import Cluster, read_cluster
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
+from tallymark_runtime.coordinator.factory import is_etcd
 from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
@@ -60,6 +61,7 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
         is_dedup_window_set=settings.is_set("dedup_window_seconds"),
         replication_factor=settings.replication_factor,
         zone=settings.zone,
+        copies_coordinator=is_etcd(settings.coordinator),
         # With an embedded coordinator there is no other store that could take partitions over sooner.
         lease_ttl_s=max(settings.lease_ttl_seconds, LEASE_TTL_S)
         if settings.coordinator == "embedded"

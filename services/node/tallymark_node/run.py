@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from tallymark_framing.addresses import join_address
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
-from tallymark_node.protection import follow_keys, protected, warn_if_open
+from tallymark_node.protection import Protection, cluster_secrets, follow_keys, protected, warn_if_open
 from tallymark_node.roles import (
     end,
     lease_coordinator,
@@ -24,13 +25,15 @@ from tallymark_node.roles import (
     start_query,
     store_config,
 )
-from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
 from tallymark_runtime.cluster.records import CLUSTER
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.coordinator.etcd_versions import warning_of
 from tallymark_runtime.coordinator.factory import is_etcd
 from tallymark_runtime.disk import RealDisk
+from tallymark_runtime.recovery.records import Recovery, last_recovery
+from tallymark_runtime.recovery.saved_changes import SavedCoordinator
 from tallymark_runtime.system.clock import RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
@@ -38,6 +41,9 @@ from tallymark_store import service as store
 
 START_WAIT_S = 60.0  # how long a role waits for the store that embeds the coordinator
 START_RETRY_S = 0.2
+RECOVERY_POLL_S = 1.0
+
+T = TypeVar("T")
 
 
 class Role:
@@ -49,6 +55,7 @@ class Role:
         monitor: the process's telemetry and readiness.
         moving: says when the cluster has moved away.
         grpc_address: of gRPC health and administration; "" without them.
+        recovering: set when a recovery of etcd has begun: the role must stop, and start again.
     """
 
     def __init__(
@@ -57,8 +64,10 @@ class Role:
         failed: tuple[asyncio.Event, ...],
         monitor: Monitor,
         moving: MoveCatalog,
-        grpc_address: str = "",
+        grpc_address: str,
+        recovering: asyncio.Event,
     ) -> None:
+        self.recovering = recovering
         self.grpc_address = grpc_address
         self.address = address
         self.failed = failed
@@ -91,7 +100,7 @@ async def running(
     """
     if role not in ROLES:
         raise InvalidRequestError(f"there is no role {role!r}; there are: {', '.join(ROLES)}")
-    rng = new_random()
+    rng, stop = new_random(), stop or asyncio.Event()
     clock = SteadyClock(RealClock(), report)
     listen = join_address(settings.host, settings.port)
     async with contextlib.AsyncExitStack() as stack:
@@ -111,7 +120,7 @@ async def running(
             keys = await follow_keys(coordinator, clock)
             stack.push_async_callback(keys.close)
             _, for_nodes = protection.guards(keys, clock)
-            stores = await store.serve(
+            starting = store.serve(
                 store_config(settings, listen),
                 RealDisk(Path(settings.data_dir) / "store"),
                 monitor.counted(role, FencedCoordinator(coordinator)),
@@ -125,17 +134,31 @@ async def running(
                 else lease_coordinator(settings, monitor, protection.identity),
                 guard=for_nodes,
                 moving=moving,
+                secrets=functools.partial(_secrets, protection, cluster_secrets(settings)),
             )
+            # With etcd, the start may wait for other stores to take part in a recovery.
+            stores = await (_unless_stopped(starting, stop) if is_etcd(settings.coordinator) else starting)
             stack.push_async_callback(stores.close)
             monitor.watch_store(stores)
             grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, guard=for_nodes))
             stack.callback(monitor.stopping)
             failed = (stores.failed,) if embedded is None else (stores.failed, embedded.failed)
-            yield Role(stores.address, failed, monitor, moving, grpc)
+            yield Role(
+                stores.address,
+                failed,
+                monitor,
+                moving,
+                grpc,
+                await _watch_recovery(stack, coordinator, settings),
+            )
             return
         coordinator = monitor.counted(role, FencedCoordinator(_remote(settings)))
+        if is_etcd(settings.coordinator):
+            coordinator = SavedCoordinator(coordinator)
         stack.push_async_callback(coordinator.close)
-        await _unless_stopped(_wait_coordinator(coordinator, settings, report), stop or asyncio.Event())
+        await _unless_stopped(
+            _wait_coordinator(coordinator, settings, report, may_recover=is_etcd(settings.coordinator)), stop
+        )
         moving = await stack.enter_async_context(following_move(coordinator))
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)
@@ -168,16 +191,43 @@ async def running(
         grpc = await stack.enter_async_context(served)
         stack.callback(monitor.stopping)
         warn_if_open(keys, address, report)
-        yield Role(address, (), monitor, moving, grpc)
+        yield Role(address, (), monitor, moving, grpc, await _watch_recovery(stack, coordinator, settings))
 
 
-async def _unless_stopped(waiting: Coroutine[Any, Any, None], stop: asyncio.Event) -> None:
+def _secrets(protection: Protection, at_start: list[str]) -> list[str]:
+    """Return the cluster secret that encrypts now, and those that may decrypt a store's copy at its start."""
+    return [protection.identity.shown, *at_start] if at_start else []
+
+
+async def _watch_recovery(
+    stack: contextlib.AsyncExitStack, coordinator: Coordinator, settings: Settings
+) -> asyncio.Event:
+    """Return an event that is set when a recovery begins.
+
+    The role asks, because a watch misses what a restored etcd does.
+    """
+    recovering = asyncio.Event()
+
+    async def ask(known: Recovery | None) -> None:
+        found = known
+        while found is None or (found == known and found.is_done):
+            await asyncio.sleep(RECOVERY_POLL_S)
+            with contextlib.suppress(TallymarkError):
+                found = await last_recovery(coordinator)
+        recovering.set()
+
+    if is_etcd(settings.coordinator):
+        stack.push_async_callback(end, asyncio.create_task(ask(await last_recovery(coordinator))))
+    return recovering
+
+
+async def _unless_stopped(waiting: Coroutine[Any, Any, T], stop: asyncio.Event) -> T:
     """Run `waiting` to its end. Raises StoppedEarlyError where `stop` is set first."""
     task = asyncio.ensure_future(waiting)
     stopped = asyncio.ensure_future(stop.wait())
     stopped.add_done_callback(lambda _: task.cancel())
     try:
-        await task
+        return await task
     except asyncio.CancelledError:
         if stop.is_set():
             raise StoppedEarlyError from None
@@ -188,9 +238,11 @@ async def _unless_stopped(waiting: Coroutine[Any, Any, None], stop: asyncio.Even
 
 
 async def _wait_coordinator(
-    coordinator: Coordinator, settings: Settings, report: Callable[[str], None]
+    coordinator: Coordinator, settings: Settings, report: Callable[[str], None], *, may_recover: bool = False
 ) -> None:
     """Wait until the coordinator answers and has a cluster; the process that hosts it may be starting, too.
+
+    With `may_recover`, an unfinished recovery is waited for however long it takes.
 
     Raises:
         UnavailableError: there was no cluster within START_WAIT_S.
@@ -200,6 +252,13 @@ async def _wait_coordinator(
     told = ""  # what the last report was about
     while True:
         try:
+            recovery = await last_recovery(coordinator) if may_recover else None
+            if recovery is not None and not recovery.is_done:
+                if told != "recovery":
+                    report("waiting for the stores to recover etcd's records")
+                told, deadline = "recovery", loop.time() + START_WAIT_S
+                await asyncio.sleep(START_RETRY_S)
+                continue
             if await coordinator.get(CLUSTER) is not None:  # the first store creates it
                 if told:
                     report("the cluster exists: starting")

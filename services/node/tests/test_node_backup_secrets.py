@@ -10,11 +10,11 @@ from click.testing import CliRunner
 
 from tallymark import AsyncClient, MetricSchema
 from tallymark_node import dev
-from tallymark_node.backup import encryption
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.recovery import encryption
 
 pytestmark = pytest.mark.ci
 

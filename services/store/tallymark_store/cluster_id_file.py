@@ -12,6 +12,11 @@ from tallymark_runtime.disk import Disk
 _CLUSTER_FILE = "CLUSTER"
 
 
+def has_cluster(disk: Disk) -> bool:
+    """Return whether a data directory belongs to some cluster."""
+    return _CLUSTER_FILE in disk.list()
+
+
 def check_cluster(disk: Disk, cluster: Cluster) -> None:
     """Check that a data directory belongs to this cluster; mark an empty directory as belonging to it.
 
@@ -19,7 +24,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
         UnavailableError: it belongs to another cluster, or the coordinator's state is gone; nothing was changed.
     """
     mark = cluster.cluster_id.encode()
-    if _CLUSTER_FILE not in disk.list():
+    if not has_cluster(disk):
         if disk.at("wal").list():
             raise UnavailableError(
                 f"the store's data has no file {_CLUSTER_FILE}; restore it", retriable=False

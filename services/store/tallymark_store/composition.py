@@ -170,6 +170,7 @@ def compose(
             knows_amounts=True,
             knows_moves=True,
             knows_operations=True,
+            copies_coordinator=config.copies_coordinator,
         ),
         sources=definitions.sources,
         moving=ports.moving,

@@ -41,6 +41,7 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     # Whether the log below the checkpoints is dropped, as far as the archive has its events, if there is an archive. Without
     # one, the log is the only place that has raw events.
     recycle: bool = False
+    copies_coordinator: bool = False  # whether the store keeps a copy of the coordinator's records (ADR 43)
 
 
 def replica_config(config: StoreConfig) -> ReplicaConfig:

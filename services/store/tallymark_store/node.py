@@ -20,6 +20,7 @@ from tallymark_store import memory_budget
 from tallymark_store.calls.threshold_watch import is_watched
 from tallymark_store.composition import Erasures, StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig
+from tallymark_store.coordinator_copy.keeper import CopyKeeper
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store import Definitions, Store
@@ -34,7 +35,7 @@ class StoreNode:
     """One store. `start` it; `hand_over` and `close` it at the end.
 
     Attributes:
-        failed: set when the process must end, because its log cannot be trusted any more.
+        failed: set when the process must end, because its log or its coordinator cannot be trusted any more.
         catalog: the metrics.
         sources: their sources.
         features: what customers may use.
@@ -55,6 +56,7 @@ class StoreNode:
         self._config = config
         self._ports = ports
         self._opened: Opened | None = None
+        self._copy_keeper: CopyKeeper | None = None
         self._background = Background()
 
     def _on_metric_change(self, record: MetricRecord) -> None:
@@ -131,6 +133,10 @@ class StoreNode:
         )
         parts.copies.adopt(opened.foundings, opened.outdated)
         await check_revision(ports.coordinator, parts.store.partitions.values())
+        if config.copies_coordinator:
+            self._copy_keeper = CopyKeeper(config.node_id, ports, opened.disk, self.failed)
+            await self._copy_keeper.start()
+            self._background.spawn(self._copy_keeper.run())
         if parts.archiver is not None:
             # Before any answer: only the archive may have old raw events, and it goes along with snapshots.
             await parts.archiver.archives.open_all()
@@ -200,6 +206,8 @@ class StoreNode:
             await parts.store.close()
             if not self.failed.is_set():
                 parts.copies.save_watermarks()
+        if self._copy_keeper is not None:
+            await self._copy_keeper.close()
         await self.catalog.close()
         await self.sources.close()
         await self.features.close()

@@ -12,7 +12,7 @@ import importlib
 import logging
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from tallymark_framing.identity import identity_of
@@ -74,6 +74,7 @@ class StoreService(HandlerBase):
         lease_coordinator: Callable[[], Coordinator] | None,
         guard: Guard,
         moving: Moving,
+        secrets: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self.address = ""
         self._config = config
@@ -101,6 +102,7 @@ class StoreService(HandlerBase):
             threads=functools.partial(WalThreads, syncs_small=hosted is not None),
             offload=self._threads,
             moving=moving,
+            secrets=secrets,
         )
         self.node = StoreNode(config, ports)
         self.failed = self.node.failed
@@ -206,6 +208,7 @@ async def serve(
     lease_coordinator: Callable[[], Coordinator] | None = None,
     guard: Guard = OPEN,
     moving: Moving = STAYING,
+    secrets: Callable[[], Sequence[str]] = tuple,
 ) -> StoreService:
     """Start a store; close it at the end.
 
@@ -220,6 +223,7 @@ async def serve(
         lease_coordinator: makes a connection for the lease alone, which a thread then renews; None: the event loop does.
         guard: what the store asks of its callers.
         moving: says when the cluster is closed for a move.
+        secrets: returns the cluster secrets, for the store's copy of the coordinator's records.
 
     Raises:
         OSError: the address cannot be listened on.
@@ -227,7 +231,7 @@ async def serve(
         UnavailableError: another store has this node's name, or its data cannot be used.
     """
     service = StoreService(
-        config, disk, coordinator, clock, rng, report, hosted, lease_coordinator, guard, moving
+        config, disk, coordinator, clock, rng, report, hosted, lease_coordinator, guard, moving, secrets
     )
     try:
         await service.start()

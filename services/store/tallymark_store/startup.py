@@ -1,6 +1,7 @@
 """The first phase of startup: locks the data directory, checks it against the coordinator, and recovers it.
 
 During this phase the store answers no requests, and writes only its own files and its life number (`restore_detection`).
+If the coordinator is being recovered, the phase lasts until that is done (`coordinator_copy.recovery`).
 """
 
 from __future__ import annotations
@@ -18,10 +19,15 @@ from tallymark_runtime.cluster.records import CLUSTER, Cluster, establish_cluste
 from tallymark_runtime.coordinator import Coordinator, Get
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.disk.reserved import Reserve, ReservedDisk
+from tallymark_runtime.recovery.records import NO_COPY, Offer
 from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, recovery
-from tallymark_store.cluster_id_file import check_cluster
+from tallymark_store.cluster_id_file import check_cluster, has_cluster
 from tallymark_store.config import StoreConfig
+from tallymark_store.coordinator_copy.file import Copy
+from tallymark_store.coordinator_copy.keeper import LOST
+from tallymark_store.coordinator_copy.logs import logged_in
+from tallymark_store.coordinator_copy.recovery import StoreRecovery
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ports import Ports
 from tallymark_store.partition.partition import Partition
@@ -65,24 +71,20 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
         UnavailableError: the directory is of another cluster, another store has this node's name, or a file is missing.
         DiskError: the disk refuses, or another process has the directory.
     """
-    wanted = Cluster(
-        config.partition_count,
-        cluster_id=ports.new_id(),
-        dedup_window_ns=config.dedup_window_ns,
-    )
-    cluster = await establish_cluster(ports.coordinator, wanted)
     with contextlib.ExitStack() as resources:
         ports.disk.lock("LOCK")  # recovery writes; two processes on one log would destroy it
         resources.callback(ports.disk.unlock)
         disk, reserve = await _reserve_room(config, ports)
+        recovering = await _due_recovery(config, ports, disk)
+        if recovering is None:
+            cluster = await _find_cluster(config, ports)
+        else:
+            cluster = await recovering.find_cluster(has_data=has_cluster(disk))
         check_cluster(disk, cluster)
         _report_constants(config, ports, cluster)
         identity = Identity(config.node_id, f"{ports.rng.getrandbits(64):016x}", cluster.cluster_id)
         await _wait_for_namesake(config, ports.coordinator, disk)
-        foundings = {
-            int(item.key[len(FOUNDING) :]): founding_of(item)
-            for item in (await ports.coordinator.range(FOUNDING)).items
-        }
+        foundings = await _read_foundings(ports.coordinator, None if recovering is None else recovering.copy)
         file = _open_replicas(disk)
         resources.callback(file.close)
         salt = ports.rng.getrandbits(63)
@@ -95,6 +97,16 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
                 f"not known; restore it, or the whole data directory",
                 retriable=False,
             )
+        if recovering is not None:
+            offer = Offer(
+                node_id=config.node_id,
+                cluster=cluster,
+                has_data=not file.is_new,
+                is_protected=bool(ports.mark),
+                seen=max(map(seen_revision, recovered.partitions.values()), default=0),
+            )
+            await recovering.take_part(offer, logged_in(recovered))
+            foundings = await _read_foundings(ports.coordinator, None)
         file.use_log(recovered.wal.log_id)
         histories = ports.histories(
             disk,
@@ -119,6 +131,34 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
             salt,
             resources.pop_all(),
         )
+
+
+async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreRecovery | None:
+    """Return the store's part in an unfinished recovery, if any. Raises as `StoreRecovery.is_due`."""
+    if not config.copies_coordinator:
+        return None
+    recovery = StoreRecovery(config.node_id, ports, disk)
+    if await recovery.is_due():
+        return recovery
+    if has_cluster(disk) and await ports.coordinator.get(CLUSTER) is None:
+        # A new cluster in its place would let the other roles start, and require no keys.
+        raise UnavailableError(NO_COPY if recovery.copy is None else LOST, retriable=False)
+    return None
+
+
+async def _find_cluster(config: StoreConfig, ports: Ports) -> Cluster:
+    wanted = Cluster(
+        config.partition_count, cluster_id=ports.new_id(), dedup_window_ns=config.dedup_window_ns
+    )
+    return await establish_cluster(ports.coordinator, wanted)
+
+
+async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[int, Membership]:
+    """Return the first members by partition. During a recovery, only the store's copy may have them."""
+    items = [*(await coordinator.range(FOUNDING)).items, *([] if copy is None else copy.items)]
+    return {
+        int(item.key[len(FOUNDING) :]): founding_of(item) for item in items if item.key.startswith(FOUNDING)
+    }
 
 
 async def check_revision(coordinator: Coordinator, partitions: Iterable[Partition]) -> None:

@@ -139,7 +139,7 @@ class ClusterReplace(Message, frozen=True, tag="cluster_replace"):
 
 
 class ClusterRecover(Message, frozen=True, tag="cluster_recover"):
-    """Raise the epoch base, after the coordinator was restored from a backup."""
+    """Raise the epoch base and begin a recovery, after the coordinator was restored from a snapshot."""
 
 
 class ClusterEndRestore(Message, frozen=True, tag="cluster_end_restore"):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import Found
-from tallymark_runtime.coordinator.port import KeyValue
+from tallymark_runtime.cluster.records import RECOVERY
+from tallymark_runtime.coordinator.port import Coordinator, KeyValue
 
 
 def changed(what: str, by: str = "was changed by another call") -> UnavailableError:
@@ -27,14 +28,19 @@ def check_unchanged(item: KeyValue | None, as_of: int, what: str) -> None:
         raise changed(what)
 
 
-def check_same(item: KeyValue, as_of: int, what: str) -> None:
+async def check_same(coordinator: Coordinator, item: KeyValue, as_of: int, what: str) -> None:
     """Refuse to delete a key that was deleted, and created anew, after the revision that the caller knows.
+
+    A recovery creates every key again, with a new revision. Such a key is still the one that the caller
+    knows.
 
     Raises:
         NotFoundError: the key that the caller knows is gone.
     """
     if 0 < as_of < item.create_revision:
-        raise created_anew(what)
+        recovery = await coordinator.get(RECOVERY)
+        if recovery is None or recovery.mod_revision < item.create_revision:
+            raise created_anew(what)
 
 
 def check_found(found: Found | None, uid: int, version: int, what: str) -> None:

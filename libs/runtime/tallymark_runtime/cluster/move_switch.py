@@ -18,7 +18,7 @@ from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.cluster.assignments import ASSIGNMENTS, COPIES, DRAINING, FOUNDING, LIVES
 from tallymark_runtime.cluster.catalog import Catalog, readable
 from tallymark_runtime.cluster.placement import PLACEMENT
-from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES
+from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, RECOVERY, SAVED
 from tallymark_runtime.coordinator import (
     Compare,
     Coordinator,
@@ -33,7 +33,20 @@ from tallymark_runtime.coordinator.proxy import ForwardingCoordinator
 
 MOVE: Final = b"move"
 # Keys that say which nodes a cluster has, and what they hold. Neither a move nor a restore takes them along.
-OF_NODES: Final = (ASSIGNMENTS, COPIES, FOUNDING, DRAINING, LIVES, LEADERS, NODES, PLACEMENT, CLUSTER, MOVE)
+OF_NODES: Final = (
+    ASSIGNMENTS,
+    COPIES,
+    FOUNDING,
+    DRAINING,
+    LIVES,
+    LEADERS,
+    NODES,
+    PLACEMENT,
+    CLUSTER,
+    MOVE,
+    RECOVERY,
+    SAVED,
+)
 _RETRY_MS: Final = 100
 
 

@@ -14,6 +14,7 @@
 
 Other modules define more records: `assignments` for replicas and their nodes, `placement` for a new cluster's initial plan,
 `move_switch` for a move to more partitions, and `catalogs.operations` for operations and the audit log.
+`recovery.kinds` lists all kinds of records.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ LEADERS = b"leaders/"
 NODES = b"nodes/"
 CLUSTER = b"cluster"
 EPOCH_BASE = b"epoch_base"
+RECOVERY = b"recovery"
+SAVED = b"saved/"
 FORMAT_VERSION = 1
 MOVED_VERSION = (
     2  # of a cluster that has come from a move: earlier releases would give its events other places
@@ -79,6 +82,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_moves: bool = False  # whether its release stops for a move to more partitions
     knows_operations: bool = False  # whether its release runs operations, and voids events at the leader
     knows_version_gaps: bool = False  # whether its release reads plans whose version numbers have gaps
+    copies_coordinator: bool = False  # whether it is a store that keeps a copy of the coordinator's records
 
 
 class Units(msgspec.Struct, frozen=True):

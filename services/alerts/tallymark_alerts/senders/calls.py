@@ -306,7 +306,7 @@ class SenderCalls:
         """
         for _ in range(_ATTEMPTS_MAX):
             item, sender = await self._find(sender_id)
-            check_same(item, as_of, f"the sender {sender_id}")
+            await check_same(self._coordinator, item, as_of, f"the sender {sender_id}")
             info = await self._info(sender_id, sender)
             done = await self._coordinator.txn(
                 [unchanged(item)], [Delete(item.key), Delete(state_key(sender_id))]

@@ -255,7 +255,7 @@ class WebhookCalls:
         """
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(webhook_id)
-            check_same(item, as_of, f"the webhook {webhook_id!r}")
+            await check_same(self._coordinator, item, as_of, f"the webhook {webhook_id!r}")
             info = await self._info(item)
             counted = await self._coordinator.get(TOTAL)
             total = Total(1, len(item.value)) if counted is None else decode_value(Total, counted)

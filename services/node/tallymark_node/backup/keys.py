@@ -1,9 +1,7 @@
 """Writes a restored cluster's keys to a coordinator that is already running, such as etcd.
 
-The logs refer to metrics and features by uid. A uid is the key's create revision, which the writer can't choose, plus a
-number stored in the record (`tallymark_runtime.cluster.records.metric_of`). Each metric and feature is therefore
-written twice: first to get a revision, and then with the number that restores its old uid. The epoch base is raised
-above all epochs in the logs, as after a loss of etcd.
+The records keep their uids (`tallymark_runtime.recovery.writing`). The epoch base is raised above
+all epochs in the logs, as after a loss of etcd.
 
 The cluster key is written last. Without that key no cluster exists, and a retry starts over. The retry deletes leftover
 keys, but only keys that a restore writes: other keys may belong to a cluster with a longer prefix.
@@ -11,20 +9,15 @@ keys, but only keys that a restore writes: other keys may belong to a cluster wi
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-import msgspec
-
-from tallymark_protocol.definitions.features import encode_feature
-from tallymark_protocol.definitions.metrics import encode_record
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_runtime.cluster.epochs import raise_base
-from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE, FEATURES, METRICS, feature_of, metric_of
-from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
+from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE
+from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent
+from tallymark_runtime.recovery.writing import write_records
 
 _BATCH: Final = 64  # keys in a transaction
-_BATCH_BYTES: Final = 512 * 1024
 
 
 async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[bytes]:
@@ -78,19 +71,7 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
     for first in range(0, len(left), _BATCH):
         await coordinator.txn([], [Delete(key) for key in left[first : first + _BATCH]])
     cluster = next(item for item in items if item.key == CLUSTER)
-    others = [item for item in items if item.key not in (CLUSTER, EPOCH_BASE)]
-    others.sort(key=lambda item: (item.create_revision, item.key))  # older keys get lower revisions again
-    while others:
-        count = size = 0
-        while count < min(len(others), _BATCH) and (
-            not count or size + len(others[count].value) <= _BATCH_BYTES
-        ):
-            size += len(others[count].value)
-            count += 1
-        batch, others = others[:count], others[count:]
-        await coordinator.txn([], [Put(item.key, item.value) for item in batch])
-    await _keep_uids(coordinator, items, METRICS, metric_of, encode_record)
-    await _keep_uids(coordinator, items, FEATURES, feature_of, encode_feature)
+    await write_records(coordinator, [item for item in items if item.key not in (CLUSTER, EPOCH_BASE)])
     await raise_base(coordinator, now_ns, seen=seen)
     try:
         founded = await coordinator.txn([absent(CLUSTER)], [Put(CLUSTER, cluster.value)])
@@ -101,19 +82,3 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
         return  # only the answer was lost: no other cluster has this id
     if not founded.succeeded:
         raise UnavailableError("another process created a cluster during the restore")
-
-
-async def _keep_uids(
-    coordinator: Coordinator,
-    items: list[KeyValue],
-    prefix: bytes,
-    read: Callable[[KeyValue], Any],
-    encode: Callable[[Any], bytes],
-) -> None:
-    """Write the records under a prefix again, each with the number that makes its old uid of its new revision; it may be below 0."""
-    records = {item.key: read(item) for item in items if item.key.startswith(prefix)}
-    for item in (await coordinator.range(prefix)).items:
-        record = records[item.key]
-        stored = encode(msgspec.structs.replace(record, uid=record.uid - item.create_revision))
-        if not (await coordinator.txn([unchanged(item)], [Put(item.key, stored)])).succeeded:
-            raise UnavailableError("another process is changing the coordinator's keys")

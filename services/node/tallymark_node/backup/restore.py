@@ -20,21 +20,21 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from tallymark_node.backup import encryption, layout, new_cluster
+from tallymark_node.backup import layout, new_cluster
 from tallymark_node.backup.keys import check_free, write_keys
 from tallymark_node.backup.layout import Backup, BackupObject, PartitionBackup
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.auth.access import KEYS, KeyRecord
-from tallymark_runtime.catalogs.erasures import ERASURES, Erasure, account_in, erasure_key, key_without
-from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord, without_erased
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, RealDisk
 from tallymark_runtime.object_stores.targets import Target
+from tallymark_runtime.recovery import encryption
+from tallymark_runtime.recovery.erased import requested_in, with_erasures
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.integrity import check_files
 from tallymark_store.checkpoints.loader import restore as restore_checkpoint
@@ -297,28 +297,9 @@ class Restorer:
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
         """Return the coordinator's keys with every erasure as newly requested, and without erased accounts in keys and in the audit log."""
-        requested = dict.fromkeys(self.erased, self._backup.taken_ns)
-        for item in items:
-            if (account := account_in(item.key)) is not None:
-                requested[account] = decode_value(Erasure, item).requested_ns
+        requested = dict.fromkeys(self.erased, self._backup.taken_ns) | requested_in(items)
         self.erased = set(requested)
-        kept = []
-        for item in items:
-            if item.key.startswith(KEYS) and not self.erased.isdisjoint(
-                decode_value(KeyRecord, item).accounts
-            ):
-                if (key := key_without(decode_value(KeyRecord, item), self.erased)) is not None:
-                    kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(key)))
-            elif item.key.startswith(RECORDS):
-                record = without_erased(decode_value(OperationRecord, item), self.erased)
-                kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(record)))
-            elif not item.key.startswith(ERASURES):
-                kept.append(item)
-        revision = self._backup.revision
-        return kept + [
-            KeyValue(erasure_key(account), msgspec.msgpack.encode(Erasure(at_ns)), revision, revision, 1)
-            for account, at_ns in sorted(requested.items())
-        ]
+        return with_erasures(items, requested, self._backup.revision)
 
     def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
         """Return the new cluster's revision and keys, as `NewCluster.keys` does."""

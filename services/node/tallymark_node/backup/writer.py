@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 import google_crc32c
 import msgspec
 
-from tallymark_node.backup import encryption, layout
+from tallymark_node.backup import layout
 from tallymark_node.backup.cuts import Cut, Cutter, Loan, UnsettledError
 from tallymark_node.backup.layout import Backup, BackupObject, LogPart, PartitionBackup
 from tallymark_protocol.errors import (
@@ -33,6 +33,7 @@ from tallymark_protocol.messages import BackupFile, BackupPiece
 from tallymark_runtime.cluster.records import read_cluster
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.object_stores.targets import Target, write_object
+from tallymark_runtime.recovery import encryption
 from tallymark_store.checkpoints.checkpoint import Manifest, files_of
 from tallymark_store.replicas.packed_records import unpack_records
 

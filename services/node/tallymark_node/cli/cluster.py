@@ -6,7 +6,6 @@ polls the cluster's status until the placement is reached. Interrupting the comm
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
@@ -24,7 +23,7 @@ from tallymark_node.cli.cluster_status import (
     remaining,
     show_status,
 )
-from tallymark_node.cli.common import STATUS_REFUSED, Options, ask, client_command, failure, probe, tell
+from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, failure, probe, tell
 
 if TYPE_CHECKING:
     from tallymark_protocol.messages import Call, ClusterInfo
@@ -140,30 +139,6 @@ async def replace(
 
     call = ClusterReplace(node, successor)
     return await _change(options, call, wait=wait, within=within, done=f"{node} is replaced")
-
-
-@cluster.command(short_help="Recover after etcd was restored from a backup.")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
-@client_command
-async def recover(options: Options, yes: bool) -> int | None:
-    """Raise the epoch base. Run this after you restore etcd from a backup, and before you start the stores.
-
-    A restored etcd has forgotten the latest epochs and metric uids, and must not issue them again. Raising the base
-    makes new epochs and uids higher than all earlier ones. Metrics that were created after the backup must be created
-    again.
-    """
-    from tallymark_node import output
-    from tallymark_protocol.messages import ClusterChange, ClusterRecover
-
-    if not yes and sys.stdin.isatty():
-        ask("Was etcd's state restored from a backup?")
-    async with open_gateway(options) as gateway:
-        change = await gateway.call(ClusterRecover(), ClusterChange)
-    if options.as_json:
-        output.document({"epoch_base": change.epoch_base})
-    else:
-        output.line(f"epochs now count from {change.epoch_base}; start the stores")
-    return None
 
 
 # --- the gateway ---------------------------------------------------------------------------------------------

@@ -129,7 +129,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "cluster restore": ["/backups/tallymark --data-dir restored"],
     "cluster end-restore": [""],
     "cluster operations": ["--running", "--account acme"],
-    "cluster recover": [""],
+    "cluster recover": ["--coordinator etcd://10.0.0.1:2379"],
     "cluster move": ["--partitions 16 --data-dir tallymark-16"],
     "cluster certificates": ["certificates --node store-a=10.0.0.1"],
     "check data": ["--data-dir tallymark-data"],

@@ -115,12 +115,15 @@ def _start_problem(error: Exception, settings: Settings | None, role: str | None
 
 
 async def until(
-    stop: asyncio.Event, failed: tuple[asyncio.Event, ...], report: Callable[[str], object] = print_progress
+    stop: asyncio.Event,
+    failed: tuple[asyncio.Event, ...],
+    report: Callable[[str], object] = print_progress,
+    also: tuple[asyncio.Event, ...] = (),
 ) -> int:
-    """Wait until one of the events is set. Return the exit status: 0 if it was `stop`."""
+    """Wait until one of the events is set. Return the exit status: 0 unless it was one of `failed`."""
     import asyncio
 
-    waiting = [asyncio.ensure_future(event.wait()) for event in (stop, *failed)]
+    waiting = [asyncio.ensure_future(event.wait()) for event in (stop, *failed, *also)]
     done = asyncio.get_running_loop().create_future()
 
     def end(_: object) -> None:

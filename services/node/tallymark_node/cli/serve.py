@@ -247,11 +247,15 @@ async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
     handler = logs.configure(sys.stderr, fields={"node": settings.node_id, "role": role})
     report = logging.getLogger(f"tallymark_{role}").info
     try:
-        async with role_module.running(role, settings, report, stop) as running:
-            settle()
-            click.echo(f"ready {role}={running.address} {_telemetry(running.monitor.address)}".rstrip())
-            _end_once_moved(running.moving, report, after_s=_LAST_NEWS_S)
-            return await until(stop, running.failed, report)
+        while True:
+            async with role_module.running(role, settings, report, stop) as running:
+                settle()
+                click.echo(f"ready {role}={running.address} {_telemetry(running.monitor.address)}".rstrip())
+                _end_once_moved(running.moving, report, after_s=_LAST_NEWS_S)
+                status = await until(stop, running.failed, report, also=(running.recovering,))
+            if status or stop.is_set():
+                return status
+            report("a recovery of etcd has begun: starting again")
     except role_module.StoppedEarlyError:
         return 0
     finally:

@@ -35,6 +35,7 @@ from tallymark_node.cli.operations import operations
 from tallymark_node.cli.outbox import outbox
 from tallymark_node.cli.plans import plans
 from tallymark_node.cli.recount import recount
+from tallymark_node.cli.recover import recover
 from tallymark_node.cli.send import level, send
 from tallymark_node.cli.senders import senders
 from tallymark_node.cli.serve import bench, demo, dev, run
@@ -88,6 +89,7 @@ _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
         "operations": operations,
         "backup": backup,
         "restore": restore,
+        "recover": recover,
         "move": move,
         "certificates": tls.commands["init"],
     },

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -66,6 +66,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     # Makes a connection for the lease alone, which a thread then renews; None: the event loop renews the lease.
     lease_coordinator: Callable[[], Coordinator] | None = None
     mark: str = ""  # this node's; see `catalog.Node`
+    secrets: Callable[[], Sequence[str]] = tuple  # returns the cluster secrets, the one that encrypts first
     open_home: Callable[[str], Target] = open_target  # reaches the archive's home, by its URL
     histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
     recovery_threads: int = 1  # load partitions side by side

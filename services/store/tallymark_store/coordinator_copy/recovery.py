@@ -1,0 +1,224 @@
+"""A starting store's part in a recovery of the coordinator.
+
+Each store hands what its logs have to the coordinator, offers its copy, and waits. Once `next_step` names a
+writer, that store merges the records, saves them as its copy, and writes them back. Without the cluster key,
+which it deletes first and writes last, nobody takes half of the records for all. A writer that starts again
+writes its copy once more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.cluster.records import CLUSTER, RECOVERY, Cluster, decode_value
+from tallymark_runtime.coordinator import Compare, Delete, Get, KeyValue, Put, Target, unchanged
+from tallymark_runtime.disk import Disk
+from tallymark_runtime.recovery import encryption
+from tallymark_runtime.recovery.erased import requested_in
+from tallymark_runtime.recovery.kinds import AWAITED, DELAYED, is_copied
+from tallymark_runtime.recovery.logged import Logged
+from tallymark_runtime.recovery.merge import Merge
+from tallymark_runtime.recovery.records import (
+    LOGGED,
+    NO_COPY,
+    OFFERS,
+    Offer,
+    Recovery,
+    Saved,
+    generation_of,
+    holders_of,
+    next_step,
+    offers_in,
+    read_progress,
+    recovery_in,
+    regained,
+    saved_key,
+)
+from tallymark_runtime.recovery.writing import put_all, write_records
+from tallymark_store.cluster_id_file import check_cluster
+from tallymark_store.coordinator_copy.file import Copy, read_copy, write_copy
+from tallymark_store.coordinator_copy.keeper import LOST
+from tallymark_store.engine.ports import Ports
+
+_log = logging.getLogger(__name__)
+
+_POLL_S: Final = 0.2
+_NOTES_MAX: Final = 200  # in the recovery's record; the writer's log has all
+
+
+class StoreRecovery:
+    """Compares a starting store's copy with the coordinator, and takes part in a recovery.
+
+    The folder is locked.
+
+    Attributes:
+        copy: the store's; None if it has none.
+    """
+
+    def __init__(self, node_id: str, ports: Ports, disk: Disk) -> None:
+        self.copy = read_copy(disk, ports.report)
+        self._node_id = node_id
+        self._ports = ports
+        self._coordinator = ports.coordinator
+        self._disk = disk
+        self._told = ""
+
+    async def is_due(self) -> bool:
+        """Return whether a recovery is unfinished.
+
+        Raises:
+            UnavailableError: the coordinator has lost its state and no recovery has begun, or it has
+                another cluster.
+        """
+        recovery, is_ahead = await self._compare()
+        if recovery is not None and not recovery.is_done:
+            return True
+        if is_ahead:
+            if (item := await self._coordinator.get(CLUSTER)) is not None:
+                check_cluster(self._disk, decode_value(Cluster, item))
+            raise UnavailableError(LOST, retriable=False)
+        return False
+
+    async def _compare(self) -> tuple[Recovery | None, bool]:
+        read = await self._coordinator.txn([], [Get(RECOVERY), Get(saved_key(self._node_id))])
+        recovery = recovery_in(read.results[0])
+        number = decode_value(Saved, read.results[1][0]).number if read.results[1] else 0
+        return recovery, self.copy is not None and self.copy.is_ahead_of(generation_of(recovery), number)
+
+    async def find_cluster(self, *, has_data: bool) -> Cluster:
+        """Return the cluster's constants during a recovery. A store without data waits for another store's.
+
+        Raises:
+            UnavailableError: neither the coordinator nor a store has them.
+        """
+        while self.copy is None:
+            items = await read_progress(self._coordinator)
+            known = [decode_value(Cluster, item) for item in items if item.key == CLUSTER]
+            known += [offer.cluster for offer in offers_in(items)]
+            if known:
+                return known[0]
+            if has_data:
+                raise UnavailableError(NO_COPY, retriable=False)
+            await self._wait("no store with data has started yet")
+        return self.copy.cluster
+
+    async def take_part(self, offer: Offer, logged: Logged) -> None:
+        """Return when the recovery is done. `offer` need not describe the copy.
+
+        Raises:
+            UnavailableError: the coordinator has lost its state again.
+            DiskError: the disk refuses.
+        """
+        key = OFFERS + self._node_id.encode()
+        while True:
+            try:
+                items = await read_progress(self._coordinator)
+                recovery = recovery_in(items)
+                if recovery is None or recovery.is_done:
+                    break
+                record = next(item for item in items if item.key == RECOVERY)
+                if not any(item.key == key for item in items):
+                    own = Put(key, msgspec.msgpack.encode(await self._with_copy(offer)))
+                    await put_all(self._coordinator, [*logged.puts(), own], [unchanged(record)])
+                elif (step := next_step(recovery, items)).writer == self._node_id:
+                    await self._write_back(record, offers_in(items), uses_copy=step.uses_copy)
+                else:
+                    await self._wait(step.waits or f"{step.writer} writes the records back")
+            except UnavailableError as error:
+                await self._wait(error.message)
+        if recovery is None:
+            raise UnavailableError(LOST, retriable=False)
+        self._ports.report("the coordinator's records are recovered")
+
+    async def _wait(self, reason: str) -> None:
+        if reason != self._told:
+            self._told = reason
+            self._ports.report(f"the recovery waits: {reason}")
+        await asyncio.sleep(_POLL_S)
+
+    async def _with_copy(self, offer: Offer) -> Offer:
+        if (copy := self.copy) is None:
+            return offer
+        return msgspec.structs.replace(
+            offer,
+            seen=max(offer.seen, copy.newest_uid),
+            copied=(copy.generation, copy.revision),
+            newest_uid=copy.newest_uid,
+            is_ahead=(await self._compare())[1],
+            holders=holders_of(copy.items),
+        )
+
+    # ------------------------------------------------------------ the writer
+
+    async def _write_back(self, record: KeyValue, offers: Sequence[Offer], *, uses_copy: bool) -> None:
+        coordinator = self._coordinator
+        recovery = msgspec.structs.replace(decode_value(Recovery, record), writer=self._node_id)
+        # Each attempt writes the record, so that no delayed transaction of an earlier attempt takes effect.
+        claimed = await coordinator.txn(
+            [unchanged(record)], [Put(RECOVERY, msgspec.msgpack.encode(recovery))]
+        )
+        if not claimed.succeeded:
+            return
+        fence = [Compare(RECOVERY, Target.MOD_REVISION, "=", claimed.revision)]
+        present = (await coordinator.range(b"")).items
+        copy = self._merged(recovery, offers, present, uses_copy=uses_copy)
+        await self._ports.offload(write_copy, self._disk, copy, self._ports.secrets())
+        self.copy = copy
+        if any(item.key == CLUSTER for item in present):
+            await put_all(coordinator, regained(present, copy.items), fence)
+        deletes = [Delete(kind, is_prefix=kind.endswith(b"/")) for kind in AWAITED + DELAYED]
+        if not (await coordinator.txn(fence, deletes)).succeeded:
+            return
+        await write_records(coordinator, [item for item in copy.items if item.key != CLUSTER], fence)
+        notes = copy.notes[:_NOTES_MAX]
+        if len(copy.notes) > len(notes):
+            notes += (f"the log of the store {self._node_id} has {len(copy.notes) - len(notes)} more notes",)
+        done = msgspec.structs.replace(recovery, is_done=True, notes=notes)
+        for note in copy.notes:
+            _log.warning("recovery: %s", note)
+        last: list[Put | Delete] = [
+            *(Put(CLUSTER, item.value) for item in copy.items if item.key == CLUSTER),
+            Put(RECOVERY, msgspec.msgpack.encode(done)),
+            Delete(OFFERS, is_prefix=True),
+            Delete(LOGGED, is_prefix=True),
+        ]
+        await coordinator.txn(fence, last)
+
+    def _merged(
+        self, recovery: Recovery, offers: Sequence[Offer], present: list[KeyValue], *, uses_copy: bool
+    ) -> Copy:
+        """Return the records to write back, given the coordinator's present keys."""
+        copy, now_ns = self.copy, self._ports.clock.now_ns()
+        if copy is not None and (uses_copy or copy.generation == recovery.base):
+            items = encryption.reveal(copy.items, self._ports.secrets(), copy.cluster.cluster_id, present)
+            merge = Merge(items, now_ns)
+            merge.notes += copy.notes
+        elif uses_copy:
+            raise UnavailableError("this store's copy of the records is gone: recover again")
+        else:
+            merge = Merge(filter(is_copied, present), now_ns)
+        logged = Logged(present)
+        merge.take_logged(logged, max(offer.newest_uid for offer in offers))
+        merge.take_erasures(logged.erased | requested_in(present).keys())
+        if all(offer.copied is None for offer in offers):
+            merge.distrust_access(recovery.keys)
+        merge.drop_unreadable()
+        merge.pause_senders()
+        merge.notes += [
+            f"the recovery went on without the store {name}, and lacks any change that no other store had "
+            f"saved: `tallymark cluster replace {name}` moves its replicas"
+            for name in sorted(set(recovery.without) - {offer.node_id for offer in offers})
+        ]
+        return Copy(
+            items=merge.items,
+            generation=recovery.base,
+            revision=0,
+            newest_uid=max(offer.newest_uid for offer in offers),
+            notes=tuple(dict.fromkeys(merge.notes)),
+        )
