@@ -280,7 +280,7 @@ def _given_values(
             values.update(tomllib.loads(path.read_text(encoding="utf-8")))
         except OSError as error:
             raise InvalidRequestError(f"cannot read the configuration {path}: {error.strerror}") from None
-        except ValueError as error:  # not UTF-8, or not TOML
+        except (ValueError, RecursionError) as error:  # not UTF-8, not TOML, or nested too deep
             raise InvalidRequestError(f"the configuration {path} is not valid TOML: {error}") from None
     for name, text in environment.items():
         field = name.removeprefix(ENV_PREFIX).lower()

@@ -3,8 +3,18 @@
 import msgspec
 import pytest
 
-from tallymark import Allowance, Cap, Draw, Event, Feature, InvalidRequestError
+from tallymark import (
+    Allowance,
+    AsyncClient,
+    BackpressureError,
+    Cap,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+)
 from tallymark_protocol import limits
+from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.fold import rules
 from tallymark_store.partition.ledger import cap_sources, caps, ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.partition.ledger.cap_rules import digest_shape
@@ -192,3 +202,32 @@ def test_labels_with_the_same_digest_get_different_numbers(monkeypatch, is_custo
     assert (b"ann" in first, b"bob" in first) == (True, False)
     own.erase(7, 3)
     assert b"ann" not in own.encode(4)
+
+
+@pytest.mark.parametrize(
+    ("name", "most"), [("CUSTOMER_CHANGES_MAX", 3), ("CUSTOMER_CHANGES_BYTES_MAX", 3_000)]
+)
+async def test_a_token_changes_its_caps_only_so_often(site, monkeypatch, name, most):
+    monkeypatch.setattr(limits, name, most)
+    amounts = {f"{number:0100}": 1 for number in range(10)}
+    versions = [Cap("mine", amount, "day", per="member", amounts=amounts) for amount in range(4)]
+    token = await site.client.keys.token("acme", sets_caps=True)
+    async with AsyncClient(site.node.address, key=token) as customer:
+        for cap in versions[:3]:
+            await customer.caps.set("acme", "api", cap)
+        with pytest.raises(BackpressureError, match="too often"):
+            await customer.caps.set("acme", "api", versions[3])
+    await set_own(site, versions[3], "globex")
+    await site.client.caps.set("acme", "api", DAILY)
+    assert [one.cap.amount for one in await site.client.caps.list("acme")] == [100, 2]
+
+
+def test_a_customers_hour_ends_and_is_forgotten(monkeypatch):
+    monkeypatch.setattr(limits, "CUSTOMER_CHANGES_MAX", 1)
+    calls, hour_ns = CustomerCalls(), 3_600 * 10**9
+    first = calls.admit(1, 0)
+    with pytest.raises(BackpressureError, match="in 1 seconds"):
+        calls.admit(1, hour_ns - 1)
+    assert calls.admit(1, hour_ns).latest is first.latest
+    assert calls.admit(2, 3 * hour_ns).latest is not first.latest
+    assert list(calls._customers) == [2]

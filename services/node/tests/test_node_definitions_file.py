@@ -182,3 +182,19 @@ def test_written_values_are_read_back_with_their_lines(key, value):
     assert tomllib.loads(text, parse_float=Decimal)["a"] == {key: value}
     lines = toml_text.key_lines(text)
     assert (lines["a", key], lines["last",]) == (1, text.count("\n") + 1)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "features.ai." + "a." * 1_500 + "a = 1",
+        "features.ai." + "a." * 100 + "a = 1",
+        "[" + '"a" . ' * 100_000 + "a]",
+        "features = " + "[" * 100 + "]" * 100,
+        "features = " + "{a = " * 5_000 + "1" + "}" * 5_000,
+    ],
+    ids=["long key", "deep key", "header", "arrays", "tables"],
+)
+def test_deep_nesting_is_an_error_with_a_line(text):
+    with pytest.raises(InvalidRequestError, match=r"t\.toml:2: .* nest at most 32 deep"):
+        DefinitionsFile("t.toml", f"[plans.p]\n{text}\n".encode())

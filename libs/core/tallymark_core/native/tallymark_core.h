@@ -1202,6 +1202,8 @@ TM_LONG int64_t tm_make_stale(
 TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
 /* Add a free usage row to the chain that a grant begins, and return the row. There is room for it, and for two changes of each kind. */
 TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
+/* Return a source's first usage row within an interval, of the chain that a grant begins; else its first free row, or -1. */
+TM_QUICK int64_t tm_find_usage(const tm_ledger *ledger, int64_t first, int64_t source, int64_t start, int64_t end);
 /* Return whether a usage row of the chain that a grant begins has, or accepts, events of an instant or later. */
 TM_QUICK bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time);
 /* Remember a usage row as `tm_keep_grant` does a grant. */

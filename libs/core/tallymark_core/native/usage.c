@@ -25,6 +25,20 @@ int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     return row;
 }
 
+int64_t tm_find_usage(const tm_ledger *ledger, int64_t first, int64_t source, int64_t start, int64_t end) {
+    int64_t free_row = -1;
+    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
+        const tm_usage *usage = &ledger->usages[row];
+        tm_interval period = usage->period;
+        if (usage->source == source && start <= period.start && period.start < period.end && period.end <= end)
+            return row;
+        if (free_row < 0 && usage->last_ns == -1 && !period.start && !period.end && !usage->source &&
+            !to_wide(usage->cost) && !to_wide(usage->over))
+            free_row = row;
+    }
+    return free_row;
+}
+
 int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first) {
     for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];

@@ -13,9 +13,10 @@ _REMEMBERED_MAX: Final = 16_384
 
 
 class LatestCalls:
-    """The latest calls that one store has seen."""
+    """The latest calls that one store has seen, up to a number."""
 
-    def __init__(self) -> None:
+    def __init__(self, most: int = _REMEMBERED_MAX) -> None:
+        self._most = most
         # By the hash of a client and a subject: the sequence of its latest call, and the log's end when that call came.
         self._latest: OrderedDict[int, tuple[int, int]] = OrderedDict()
 
@@ -27,7 +28,7 @@ class LatestCalls:
         latest = self._latest.get(key)
         if latest is None or latest[0] < order.sequence:
             latest = self._latest[key] = order.sequence, log_end
-            if len(self._latest) > _REMEMBERED_MAX:
+            if len(self._latest) > self._most:
                 self._latest.popitem(last=False)
         return latest
 

@@ -58,6 +58,7 @@ from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.call_orders import LatestCalls
+from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.corrections.calls import CorrectionCalls
@@ -102,6 +103,7 @@ class EntitlementCalls:
         self._store = store
         self._lease = lease
         self._latest = LatestCalls()
+        self._customers = CustomerCalls()
         self._changes = AuditedChanges(store, rng)
         self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections, self._changes)
 
@@ -257,16 +259,22 @@ class EntitlementCalls:
             raise UnavailableError("a store in the cluster doesn't support caps yet: finish the upgrade")
         if partition.judged.erased.offset_of(call.account_id) >= 0:
             raise InvalidRequestError(f"account {call.account_id} was erased, so it has no caps")
-        return self._changes.is_made(partition, entry) or self._latest.change(
-            call.order, subject, "the cap", functools.partial(self._write_cap, partition, call, place, entry)
-        )
+        if self._changes.is_made(partition, entry):
+            return True
+        now_ns = partition.judged.stamp(store.appends.wall_ns(partition.partition))
+        customer = self._customers.admit(call.account_id, now_ns) if call.by_customer else None
 
-    def _write_cap(self, partition: Partition, call: CapSet, place: int, entry: AuditEntry | None) -> bool:
-        now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
-        change = cap_change(partition.judged.ledger, call, place, now_ns)
-        if change is not None:
-            self._changes.append(partition, change, entry, now_ns)
-        return change is not None
+        def write() -> bool:
+            change = cap_change(partition.judged.ledger, call, place, now_ns)
+            if change is not None:
+                self._changes.append(partition, change, entry, now_ns)
+                if customer is not None:
+                    customer.written_bytes += len(msgspec.msgpack.encode(change))
+            return change is not None
+
+        return (self._latest if customer is None else customer.latest).change(
+            call.order, subject, "the cap", write
+        )
 
     # ------------------------------------------------------------ features
 

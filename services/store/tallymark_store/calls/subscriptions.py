@@ -299,11 +299,8 @@ class SubscriptionCalls:
         change = SubscriptionChanges(changes, None if is_known else record, billing)
         self._changes.append(partition, change, entry, now_ns, next_microsecond(now_ns))
         if ledger.features:
-            due = list(ledger.urgent)
-            self._store.bookkeeper.post(partition)
-            self._store.bookkeeper.recount(
-                partition, due
-            )  # no take may see a new grant without the month's usage
+            # No take may see a new grant without the month's usage.
+            self._store.bookkeeper.post(partition, are_all_urgent=True)
 
     async def _migrate(
         self, partition: Partition, step: MigrationStep, record: PlanRecord

@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 import msgspec
 
 from tallymark_core.layouts import ScanRow
+from tallymark_framing.turns import Turns, listed
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.quotients import held_of
@@ -38,6 +40,7 @@ from tallymark_store.queries.held_amounts import stats_of_total
 
 Bounds = tuple[int, int]
 Key = tuple[int, Bounds]  # an account and a billing period
+_PERIODS_A_READ: Final = 500  # of one account
 
 
 async def amounts_of(
@@ -50,9 +53,10 @@ async def amounts_of(
     period_of = partial(reader.metrics.period_of, slot, keys[0][0])
     parts = schemas.parts_for(slot, months)
     if record.schema.carries_over:
-        periods = touched[:1]
+        periods, turns = touched[:1], Turns()
         while periods[-1][1] <= max(now_ns, touched[-1][0]):
             periods.append(period_of(periods[-1][1]))
+            await turns.step()
     cuts = [bound for _, part in parts for bound in part.spans]
     counting = _Counting(
         reader,
@@ -137,11 +141,11 @@ class _Counting:
     ) -> dict[Key, Total]:
         """Return the totals of some accounts, from the raw events that are timed in the `touched` periods."""
         reader, timeline = self._reader, self._timeline
-        numbers = [
-            number
-            for number, (start, _) in enumerate(timeline.pieces)
-            if reader.metrics.period_of(self._slot, accounts[0], start) in touched
-        ]
+        periods = await listed(
+            reader.metrics.period_of(self._slot, accounts[0], start) for start, _ in timeline.pieces
+        )
+        wanted = set(touched)
+        numbers = [number for number, period in enumerate(periods) if period in wanted]
         pieces = [timeline.pieces[number] for number in numbers]
         only = accounts[0] if len(accounts) == 1 else None
         found: dict[Key, Total] = {}
@@ -175,12 +179,16 @@ class _Counting:
 async def _as_read(reader: Reader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
     """Return the totals of some accounts and periods, and perhaps of other accounts."""
     accounts, number = {account for account, _ in keys}, reader.partition.partition
-    found = {}
-    for period in sorted({period for _, period in keys}):
-        if len(accounts) == 1:
-            answer = await reader.totals(StoreTotals(number, code, min(accounts), [period]), now_ns)
-            found[min(accounts), period] = _total_in(answer.rows[0])
-            continue
+    periods, turns, found = sorted({period for _, period in keys}), Turns(), dict[Key, Total]()
+    if len(accounts) == 1:
+        for first in range(0, len(periods), _PERIODS_A_READ):
+            some = periods[first : first + _PERIODS_A_READ]
+            answer = await reader.totals(StoreTotals(number, code, min(accounts), some), now_ns)
+            found |= {(min(accounts), some[row.bucket]): _total_in(row) for row in answer.rows}
+            await turns.step()
+        return found
+    for period in periods:
+        await turns.step()
         after = min(accounts) - 1
         while after < max(accounts):
             page = StoreTotals(number, code, None, [period], top=limits.QUERY_ROWS_MAX, after=after)

@@ -13,13 +13,14 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_runtime.system.loops import share
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.corrections.work import Tools
-from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain
+from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
 from tallymark_store.partition.ledger.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
 _ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
+_WORK_A_TURN: Final = 300  # `Replay.work`, for accounts with long histories
 
 
 class LedgerRecounts:
@@ -53,7 +54,8 @@ class LedgerRecounts:
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         if len(due) <= _ACCOUNTS_A_TURN:  # most reads are of one account, and wait for nothing
-            due = list(self._write(partition, due))
+            unmeasured, rest = self._write(partition, due)
+            due = [*unmeasured, *rest]
         if due:
             await asyncio.shield(share(self._recount(partition, due)))
 
@@ -64,10 +66,12 @@ class LedgerRecounts:
         measured: Mapping[int, list[UsageRow]] = {},
         *,
         gives_up: bool = False,
-    ) -> dict[Chain, Period]:
+    ) -> Recounted:
         if chains and self._store.appends.leading(partition.partition) is not partition:
             raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
-        return self._store.bookkeeper.recount(partition, chains, measured, gives_up=gives_up)
+        return self._store.bookkeeper.recount(
+            partition, chains, measured, gives_up=gives_up, work=_WORK_A_TURN
+        )
 
     async def _in_turns(
         self,
@@ -80,11 +84,12 @@ class LedgerRecounts:
         """Recount accounts while others have their turns. Return those that have to be measured."""
         generation, unmeasured = self._store.generation(partition.partition), dict[Chain, Period]()
         for first in range(0, len(chains), _ACCOUNTS_A_TURN):
-            self._check_generation(partition, generation)
-            unmeasured |= self._write(
-                partition, chains[first : first + _ACCOUNTS_A_TURN], measured, gives_up=gives_up
-            )
-            await asyncio.sleep(0)
+            rest = chains[first : first + _ACCOUNTS_A_TURN]
+            while rest:
+                self._check_generation(partition, generation)
+                found, rest = self._write(partition, rest, measured, gives_up=gives_up)
+                unmeasured |= found
+                await asyncio.sleep(0)
         return unmeasured
 
     def _check_generation(self, partition: Partition, generation: int) -> None:

@@ -252,6 +252,10 @@ class Appends:
             raise BackpressureError(self._store.crowded, details={"retry_after_ms": _CROWDED_RETRY_MS})
         number = partition.partition
         header, payload = request.header, request.payload
+        if placed is not None and request.kind == _TAKES and not at_ns:
+            self._store.bookkeeper.catch_up_for_takes(
+                partition, placed.data, placed.columns, placed.metrics.slots
+            )
         # Judging first and finding no room then would mean to take every id out of the index again.
         n = 0 if placed is None else int(placed.columns[C_EVENTS])  # a fresh record has no verdicts
         most = batch_bytes_max(len(payload), n)

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
+from tallymark_protocol.chunks.single_events import account_numbers
 from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric, overage_metric
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.periods.boundaries import Period
@@ -28,7 +29,7 @@ from tallymark_store.partition.ledger.usage_rows import UsageRow
 from tallymark_store.partition.ledger_changes import DropPostings, Recount
 from tallymark_store.partition.ledger_records import due_review, posting_record
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import Prepared
+from tallymark_store.partition.prepared import Bytes, Ints, Prepared
 from tallymark_store.wal import RecordKind, RecordMeta
 
 if TYPE_CHECKING:
@@ -42,8 +43,16 @@ _POSTED_MAX: Final = 16_384  # postings in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # between two recounts that late events of one account cause
 _EARLY_MAX: Final = 50  # in that time
 _URGENT_MAX: Final = 200  # recounts right behind one record
+_URGENT_WORK: Final = 3_000  # `Replay.work` of these recounts: about a tenth of a second
 
 Chain = tuple[int, int]  # an account, and the place of a feature
+
+
+class Recounted(NamedTuple):
+    """What some recounts have left to do."""
+
+    unmeasured: dict[Chain, Period]  # the times that have to be measured
+    rest: list[Chain]  # that weren't recounted
 
 
 class LedgerKeeper:
@@ -59,22 +68,52 @@ class LedgerKeeper:
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
+        # By partition and account, the places of features whose urgent recounts have given way to other callers.
+        self._overdue: dict[int, dict[int, set[int]]] = {}
 
-    def post(self, partition: Partition, offset: int | None = None) -> None:
+    def post(self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False) -> None:
         """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
 
         `offset` is that of the record if it has events. A few of their accounts are recounted at once as well.
+        Recounts that would hold the loop for long are left to the background, or to `catch_up_for_takes`.
         """
         ledger = partition.judged.ledger
-        urgent, ledger.urgent = list(islice(ledger.urgent, _URGENT_MAX)), {}
+        urgent, ledger.urgent = list(islice(ledger.urgent, None if are_all_urgent else _URGENT_MAX)), {}
+        rest = urgent[:]
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
             urgent += self._early(partition, offset, urgent)
         try:
-            self.recount(partition, urgent)
+            rest = self.recount(partition, urgent, work=_URGENT_WORK).rest
         except TallymarkError as error:  # no room, no leadership, or a failed log
             _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
+        for account, place in rest:
+            self._overdue.setdefault(partition.partition, {}).setdefault(account, set()).add(place)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
+
+    def catch_up_for_takes(self, partition: Partition, data: Bytes, columns: Ints, slots: Ints) -> None:
+        """Write the overdue recounts that a payload of takes depends on. Raises TallymarkError."""
+        ledger, overdue = partition.judged.ledger, self._overdue.get(partition.partition)
+        if not overdue or not ledger.learn(partition.judged.schemas):
+            return
+        places = {
+            ledger.holder_of(slot) if (drawing := ledger.drawing(slot)) is None else drawing.place
+            for slot in slots.tolist()
+        }
+        accounts = sorted(overdue.keys() & set(account_numbers(data, columns).tolist()))
+        if chains := [
+            (account, place) for account in accounts for place in sorted(overdue[account] & places)
+        ]:
+            self.recount(partition, chains)
+
+    def _forget(self, partition: Partition, chains: Iterable[Chain]) -> None:
+        """Note that some recounts aren't overdue."""
+        overdue = self._overdue.get(partition.partition, {})
+        for account, place in chains:
+            if account in overdue:
+                overdue[account].discard(place)
+                if not overdue[account]:
+                    del overdue[account]
 
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few.
@@ -110,30 +149,37 @@ class LedgerKeeper:
         measured: Mapping[int, Sequence[UsageRow]] = {},
         *,
         gives_up: bool = False,
-    ) -> dict[Chain, Period]:
-        """Recount those of some accounts' features that are due, and store all postings. Return the times that have to be measured.
+        work: float = math.inf,
+    ) -> Recounted:
+        """Recount those of some accounts' features that are due, and store all postings.
 
-        The other arguments are those of `replay`; `measured` goes by account. Raises TallymarkError.
+        No recount begins once their `Replay.work` has reached `work`. The other arguments are those of `replay`; `measured` goes by account. Raises TallymarkError.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.learn(partition.judged.schemas)
         due = [chain for chain in chains if ledger.is_stale(*chain)]
+        rest: list[Chain] = []
         for place in sorted({place for _, place in due}):
             now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
             sealed_ns = self.sealed_ns(partition, ledger.features[place])
-            found = [
-                replay(
-                    ledger, account, place, now_ns, sealed_ns, measured.get(account, ()), gives_up=gives_up
-                )
-                for account, own in due
-                if own == place
-            ]
+            found = []
+            for account in (account for account, own in due if own == place):
+                if work <= 0:
+                    rest.append((account, place))
+                    continue
+                rows = measured.get(account, ())
+                found.append(replay(ledger, account, place, now_ns, sealed_ns, rows, gives_up=gives_up))
+                work -= found[-1].work
+            if not found:
+                continue
             change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
             self._store.control_records.append_ledger_change(partition, change)
             unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
+        if self._overdue.get(partition.partition):
+            self._forget(partition, set(chains).difference(rest))
         while ledger.features and ledger.postings and self._post_some(partition):
             pass
-        return unmeasured
+        return Recounted(unmeasured, rest)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
         """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""

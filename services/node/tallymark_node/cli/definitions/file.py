@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from decimal import Decimal
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -60,11 +58,11 @@ class DefinitionsFile:
             raise InvalidRequestError(f"{name} has more than {FILE_BYTES_MAX:,} bytes")
         try:
             self._text = content.decode("utf-8-sig")
-            table = tomllib.loads(self._text, parse_float=Decimal)
+            table = toml_text.parse(self._text)
         except UnicodeDecodeError as error:
             line = content.count(b"\n", 0, error.start) + 1
             raise InvalidRequestError(f"{name}:{line}: the file must be UTF-8") from None
-        except (ValueError, ArithmeticError, RecursionError) as error:
+        except (ValueError, ArithmeticError) as error:
             match = re.search(r"at line (\d+)", str(error))
             line = int(match[1]) if match else self._text.rstrip().count("\n") + 1
             raise InvalidRequestError(f"{name}:{line}: invalid TOML: {error!s:.200}") from None

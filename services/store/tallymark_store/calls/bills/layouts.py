@@ -163,7 +163,7 @@ class Layouts:
         sealing_ns: the time by which periods are sealed.
 
     Attributes:
-        common: the layouts of accounts without a billing day.
+        common: the layouts of accounts without a billing day. In a long period, they lack their lines: see `filled`.
     """
 
     def __init__(
@@ -213,16 +213,24 @@ class Layouts:
     def _layouts(self, months: AccountMonths) -> list[Layout]:
         if self._line is not None:
             return [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
-        found = []
-        for bill in bill_periods(months, self._spec, self._now_ns):
-            slots = [
-                self._slot(months, subject, one)
-                for subject in self._wanted
-                if self._has_usage or subject.source.is_feature
-                for one in self._ranges(months, bill, subject)
-            ]
-            found.append(_layout(bill, self._has_ended(months, bill), slots))
-        return found
+        return [
+            _layout(bill, self._has_ended(months, bill), [] if self._is_long else self._slots(months, bill))
+            for bill in bill_periods(months, self._spec, self._now_ns)
+        ]
+
+    def filled(self, months: AccountMonths, layout: Layout) -> Layout:
+        """Return one of an account's layouts with its lines. Those of a long period are made for one bill at a time."""
+        if not self._is_long or self._line is not None:
+            return layout
+        return _layout(layout.bill, layout.has_ended, self._slots(months, layout.bill))
+
+    def _slots(self, months: AccountMonths, bill: BillPeriod) -> list[Slot]:
+        return [
+            self._slot(months, subject, one)
+            for subject in self._wanted
+            if self._has_usage or subject.source.is_feature
+            for one in self._ranges(months, bill, subject)
+        ]
 
     def _ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:
         """Return the ranges of a bill's lines. The current bill has the running ones, though a 30-day window may end in the next month."""

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import core
+from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import InvalidRequestError
@@ -43,6 +44,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.subscription_states import plan_lines
 
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
+_BILLS_A_TURN: Final = 3  # of one account
 _PAGE_S: Final = 1.0  # after which a page takes no further account
 _JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself
 _ZERO: Final = int128.ZERO
@@ -83,6 +85,7 @@ class BillsPage:
         self._stored: dict[int, dict[tuple[int, int], BillInfo]] = {}  # by month
         self._accounts: list[int] = []
         self._rows = 0
+        self._turns = Turns()
         ledger, asked = partition.judged.ledger, read.asked
         is_whole = (
             read.view is View.SHOWN
@@ -214,7 +217,10 @@ class BillsPage:
         own = self._adjustments_of(account, months, layouts) if fold.corrections.adjustments else []
         is_kept = bool(own) or read.accounts is not None or account in self._joined
         found = []
-        for layout in layouts:
+        for outline in layouts:
+            if len(layouts) > _BILLS_A_TURN:
+                await self._turns.step()
+            layout = self._layouts.filled(months, outline)
             bill = await self._bill(
                 account,
                 layout,

@@ -6,8 +6,9 @@ change of plan within that time is a **step** of the grant's terms, so the usage
 
 from __future__ import annotations
 
-from collections import Counter
+from bisect import bisect_right
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
@@ -21,6 +22,8 @@ from tallymark_store.partition.ledger_changes import Carried, Phase
 Plans = Mapping[tuple[str, int], PlanVersion]
 
 _NEVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
+_start_of: Final = itemgetter(0)
+_amount_of: Final = itemgetter(1)
 _CODES: Final = {every: EVERY_PLAN + code for code, every in enumerate((None, *EVERY))}
 
 
@@ -73,11 +76,12 @@ class PlanGrant(NamedTuple):
 
     def step_at(self, time_ns: int) -> tuple[int, Phase, Included]:
         """Return the step that holds at an instant; the first one before the grant starts."""
-        return next((step for step in reversed(self.steps) if step[0] <= time_ns), self.steps[0])
+        return self.steps[bisect_right(self.steps, time_ns, 1, key=_start_of) - 1]
 
     def turns_after(self, time_ns: int) -> int:
         """Return when the next step starts; 0 if there is none."""
-        return next((start_ns for start_ns, _, _ in self.steps[1:] if start_ns > time_ns), 0)
+        following = bisect_right(self.steps, time_ns, 1, key=_start_of)
+        return self.steps[following][0] if following < len(self.steps) else 0
 
     @property
     def rolls_over(self) -> bool:
@@ -90,9 +94,8 @@ class PlanGrant(NamedTuple):
         if included.amount == UNLIMITED:
             return UNLIMITED
         own = included.prorated if window_start_ns <= start_ns else None
-        return min(
-            (included.amount if own is None else own) + sum(amount for _, amount in carried), limits.VALUE_MAX
-        )
+        amount: int = (included.amount if own is None else own) + sum(map(_amount_of, carried))
+        return min(amount, limits.VALUE_MAX)
 
     def carried_from(self, window: Period, carried: Carried, used: int, *, is_whole_month: bool) -> Carried:
         """Return what a window leaves to the next one, by the terms of its last instant.
@@ -102,21 +105,50 @@ class PlanGrant(NamedTuple):
         """
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
         rollover, used = self.step_at(window.end_ns - 1)[2].rollover, 0 if own == UNLIMITED else used
-        left: Counter[int] = Counter()
-        for months, amount in carried:
-            left[months - (is_whole_month and months != _NEVER)] += max(amount - used, 0)
-            used = max(used - amount, 0)
-        left.pop(0, None)
-        room = limits.VALUE_MAX
+        left = _aged(carried, used, int(is_whole_month))
         if rollover is not None:
-            left[rollover.months or _NEVER] += max(own - used, 0)
-            room = room if rollover.max is None else min(rollover.max, room)
-        found = []
-        for months in sorted(left, reverse=True):
-            if amount := min(left[months], room):
-                found.append((months, amount))
-                room -= amount
-        return tuple(reversed(found))
+            months, rest = rollover.months or _NEVER, max(used - sum(map(_amount_of, carried)), 0)
+            left[months] = left.get(months, 0) + max(own - rest, 0)
+        return _capped(left, rollover)
+
+    def carried_through(self, first: Period, count: int, carried: Carried) -> Carried:
+        """Return what some unused whole months of one step leave, as `carried_from` would for each of them in turn.
+
+        One cap at the end is enough: what the cap keeps in place of an amount outlasts that amount.
+        """
+        own = max(self.amount_at(first.end_ns - 1, first.start_ns, ()), 0)
+        rollover, left = self.step_at(first.start_ns)[2].rollover, _aged(carried, 0, count)
+        if rollover is not None and rollover.months:
+            for months in range(max(rollover.months - count, 0) + 1, rollover.months + 1):
+                left[months] = left.get(months, 0) + own
+        elif rollover is not None:
+            left[_NEVER] = left.get(_NEVER, 0) + own * count
+        return _capped(left, rollover)
+
+
+def _aged(carried: Carried, used: int, count: int) -> dict[int, int]:
+    """Return by their months left the amounts that remain after some usage, and some months later."""
+    left = {}
+    for months, amount in carried:
+        if months == _NEVER or months > count:
+            left[months if months == _NEVER else months - count] = amount - used if amount > used else 0
+        used = used - amount if used > amount else 0
+    return left
+
+
+def _capped(left: dict[int, int], rollover: Rollover | None) -> Carried:
+    """Return as much of some amounts as a rollover allows, without what expires first."""
+    most = (
+        limits.VALUE_MAX if rollover is None or rollover.max is None else min(rollover.max, limits.VALUE_MAX)
+    )
+    found = sorted(filter(_amount_of, left.items()))
+    excess = sum(left.values()) - most
+    while excess > 0:
+        months, amount = found.pop(0)
+        if amount > excess:
+            found.insert(0, (months, amount - excess))
+        excess -= amount
+    return tuple(found)
 
 
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int) -> list[PlanGrant]:

@@ -42,6 +42,7 @@ class Replay(NamedTuple):
 
     recount: AccountRecount
     unmeasured: Period | None  # the event times whose raw events have to be read
+    work: int  # grows as the time that the replay has taken: about one for each row and each window
 
 
 class _Month(msgspec.Struct):
@@ -126,7 +127,12 @@ class _Replayer:
             self._measured_ns,
             is_final=unmeasured is None,
         )
-        return Replay(recount, unmeasured)
+        sources = self._terms.sources
+        windows = sum(1 + len(one.carried) // 30 for source in sources for one in source.counters)
+        terms = sum(len(source.terms) for source in sources)
+        return Replay(
+            recount, unmeasured, (1 + len(self._stored)) * (1 + len(sources) // 8) + windows + terms
+        )
 
     def kept_usage(self, key: int) -> int:
         """Replay the rows, and return `Counter.kept` of a plan grant's first window."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from tallymark_store.partition.ledger.state import Ledger
 
 DEFAULT: Final = -1  # stands for the offset of the default allowance
+_until_of: Final = itemgetter(0)
 
 
 class Terms(NamedTuple):
@@ -55,10 +58,16 @@ class Source(msgspec.Struct):
     counters: list[Counter] = []
     rule: int = 0  # of the default allowance: `DefaultAllowance.rule` of its counters
     plan: PlanGrant | None = None
+    reach_ns: int = 0  # the latest end of its counters
 
     def at(self, time_ns: int) -> Terms:
         """Return the terms at an instant."""
-        return next(terms for until_ns, terms in self.terms if time_ns < until_ns)
+        return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
+
+    def add(self, counter: Counter) -> None:
+        """Add a window."""
+        self.counters.append(counter)
+        self.reach_ns = max(self.reach_ns, counter.end_ns)
 
     def amount_in(self, counter: Counter, time_ns: int) -> int:
         """Return the amount of a window at one of its instants."""
@@ -84,15 +93,16 @@ class AccountTerms:
         self.sources = [*self._grants(), *self._plan_grants(), self._default()]
         starts = [source.starts_ns for source in self.sources[:-1]]
         self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
-        self._instants = {self.applies_ns, *starts}
+        instants = {self.applies_ns, *starts}
         if self._beginning.has_opening:
-            self._instants.add(self._beginning.append_ns)
+            instants.add(self._beginning.append_ns)
         for source in self.sources:
             for until_ns, terms in source.terms:
-                self._instants |= {until_ns, terms.expires_ns}
+                instants |= {until_ns, terms.expires_ns}
         if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
             for load in set(ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()):
-                self._instants.update(self.load_spans(load))
+                instants.update(self.load_spans(load))
+        self._instants = sorted(instants)
         grants, self.opening_months = ledger.openings.of(account, place)
         self._opened = self._open(grants)
 
@@ -150,6 +160,8 @@ class AccountTerms:
                 counters.append(Counter(kept.start_ns, kept.end_ns))
         # An account that begins a new month has whole allowances.
         for source in self.sources:
+            if not source.counters:
+                continue
             if self._windows_at(source, 0).every_of({"every": source.every}) in {"day", "month"}:
                 for counter in source.counters:
                     restarts = [
@@ -157,6 +169,7 @@ class AccountTerms:
                     ]
                     if restarts and self._months.is_restart(restarts[0]):
                         counter.end_ns = min(counter.end_ns, restarts[0])
+            source.reach_ns = max(counter.end_ns for counter in source.counters)
         return opened
 
     def _cut(self, source: Source, period: Period) -> int:
@@ -185,29 +198,34 @@ class AccountTerms:
         if source.offset == DEFAULT and source.rule != (
             rule := self._windows_at(source, time_ns).default.rule
         ):
-            source.counters, source.rule = [], rule
-        for known in reversed(source.counters):
+            source.counters, source.rule, source.reach_ns = [], rule, 0
+        is_later = 0 < source.reach_ns <= time_ns  # than all windows so far, as in a replay
+        for known in () if is_later else reversed(source.counters):
             if known.start_ns <= time_ns < known.end_ns:
                 return known
         if source.plan is not None:
             return self._plan_counter(source, source.plan, time_ns)
         period = self._period_at(source, time_ns)
-        floors = (
-            [one.end_ns for one in source.counters if one.end_ns <= time_ns] if self._months.billings else []
-        )
+        floors = []
+        if self._months.billings:
+            floors = (
+                [source.reach_ns]
+                if is_later
+                else [one.end_ns for one in source.counters if one.end_ns <= time_ns]
+            )
         made = Counter(max([period.start_ns, source.starts_ns, *floors]), period.end_ns)
         if source.offset in self._opened and made.end_ns <= self._beginning.append_ns:
             made.used, made.is_remembered = self._forgotten_use(made), False
-        source.counters.append(made)
+        source.add(made)
         return made
 
     def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
-        """Make a plan grant's window that has an instant. With a rollover, each window before it is made first."""
-        counters = source.counters
+        """Make a plan grant's window that has an instant. With a rollover, the windows before it come first, but for unused ones."""
+        counters, rolls_over = source.counters, plan.rolls_over
         while True:
-            last = counters[-1] if counters and plan.rolls_over else None
+            last = counters[-1] if counters and rolls_over else None
             period = self._windows.plan_window(
-                plan, (last.end_ns if last else plan.starts_ns) if plan.rolls_over else time_ns
+                plan, (last.end_ns if last else plan.starts_ns) if rolls_over else time_ns
             )
             made = Counter(max(period.start_ns, plan.starts_ns), period.end_ns)
             if last is not None:
@@ -216,7 +234,10 @@ class AccountTerms:
                 )
             if period.start_ns < plan.starts_ns:
                 made.used = made.kept = self._replaced_use(plan, period.start_ns)
-            counters.append(made)
+            elif rolls_over:
+                period, carried = self._windows.skip_unused(plan, period, made.carried, time_ns)
+                made = Counter(period.start_ns, period.end_ns, carried=carried)
+            source.add(made)
             if time_ns < made.end_ns:
                 return made
 
@@ -255,7 +276,8 @@ class AccountTerms:
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
         """Return the time around an instant of a month in which the order of events makes no difference."""
-        bounds = [month.start_ns, month.end_ns, *self._instants]
+        following = bisect_right(self._instants, time_ns)
+        bounds = [month.start_ns, month.end_ns, *self._instants[max(following - 1, 0) : following + 1]]
         for source in self.in_force(time_ns):
             counter = self.counter(source, time_ns)
             bounds += counter.start_ns, counter.end_ns

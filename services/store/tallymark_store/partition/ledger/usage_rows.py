@@ -13,7 +13,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.plan_rows import PlanRows
-from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
+from tallymark_store.partition.ledger.tables import HARD, Rows, Tables, number_of
 from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms
 from tallymark_store.partition.ledger.windows import PlanState, Window, Windows
 from tallymark_store.partition.ledger_changes import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
@@ -38,11 +38,13 @@ FREE: Final = UsageRow(0, 0, -1, 0, 0)
 
 def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
     """Return the usage rows of the chain that a grant begins, by position."""
-    found = []
-    for row in tables.usage_chain(first):
-        _, start_ns, end_ns, last_ns, cost, over, _, source, _, _ = tables.usages[row].item()
-        found.append(UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), number_of(over)))
-    return found
+    usages = tables.usages
+    return [_read(usages, row) for row in tables.usage_chain(first)]
+
+
+def _read(usages: Rows, row: int) -> UsageRow:
+    _, start_ns, end_ns, last_ns, cost, over, _, source, _, _ = usages[row].item()
+    return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), number_of(over))
 
 
 def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
@@ -59,13 +61,12 @@ def make_usage_row(
     terms = AccountTerms(ledger, int(tables.grants[first]["account"]), int(tables.grants[first]["feature"]))
     interval = terms.interval_at(time_ns, terms.month_at(time_ns))
     start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
-    rows = list(zip(tables.usage_chain(first), usage_rows(tables, first), strict=True))
-    for row, usage in rows:
-        if usage.source == source and start_ns <= usage.start_ns < usage.end_ns <= end_ns:
-            _write(tables, offset, row, usage._replace(start_ns=start_ns, end_ns=end_ns))
-            return
-    free = next((row for row, usage in rows if usage == FREE), None)
-    row = core.add_usage(tables.ready(), offset, first) if free is None else free
+    row = core.find_usage(tables.native, first, source, start_ns, end_ns)
+    if row < 0:
+        row = core.add_usage(tables.ready(), offset, first)
+    elif (usage := _read(tables.usages, row)) != FREE:
+        _write(tables, offset, row, usage._replace(start_ns=start_ns, end_ns=end_ns))
+        return
     _write(tables, offset, row, UsageRow(start_ns, end_ns, time_ns, source, 0))
 
 

@@ -22,7 +22,7 @@ from tallymark_protocol.definitions.features import (
 )
 from tallymark_protocol.model import Every, PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
-from tallymark_protocol.periods.boundaries import ALL_TIME, Period, day_of, period_of, window_of
+from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, Period, day_of, period_of, window_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.plan_grants import PlanGrant
 from tallymark_store.partition.ledger.tables import Row, number_of
@@ -30,6 +30,8 @@ from tallymark_store.partition.ledger_changes import Carried
 
 NOTHING: Final = -2  # the amount of a feature without a default allowance
 
+_MEAN_MONTH_NS: Final = 146_097 * DAY_NS // 4_800  # of the 400 years in which the calendar repeats
+_UNSKIPPED_NS: Final = 70 * DAY_NS  # more than two months: the last windows are worked out one by one
 _PERIODS: Final = {"day": PeriodType.DAY, "month": PeriodType.CALENDAR, "year": PeriodType.YEAR}
 
 
@@ -222,6 +224,7 @@ class GrantWindows:
                 known._replace(plan=PlanState(carried, int(grant["overage_max"]), 0, turns_ns)), past
             )
         plan = self._plans.grant(key)
+        rolls_over = plan.rolls_over
         while (end_ns := known.period.end_ns) <= now_ns:
             has_begun = known.period.start_ns < end_ns
             past = (
@@ -231,10 +234,13 @@ class GrantWindows:
             )
             carried = self.carried_from(plan, known.period, carried, known.used) if has_begun else ()
             period = self.plan_window(plan, end_ns)
-            if not plan.rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
+            if not rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
                 period = self.plan_window(plan, self.plan_window(plan, now_ns).start_ns - 1)
             kept = self._plans.kept(key) if period.start_ns < plan.starts_ns else 0
-            known = Window(Period(max(period.start_ns, end_ns), period.end_ns), 0, kept)
+            period = Period(max(period.start_ns, end_ns), period.end_ns)
+            if rolls_over and not kept:
+                period, carried = self.skip_unused(plan, period, carried, now_ns)
+            known = Window(period, 0, kept)
         amount = plan.amount_at(now_ns, known.period.start_ns, carried)
         return Windows(
             known._replace(amount=amount, plan=plan_state(plan, carried, now_ns)),
@@ -248,6 +254,27 @@ class GrantWindows:
         starts = (billing.from_ns for billing in self._months.billings[1:])
         is_cut = window.end_ns in starts and self._months.is_restart(window.end_ns)
         return plan.carried_from(window, carried, used, is_whole_month=not is_cut)
+
+    def skip_unused(
+        self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int
+    ) -> tuple[Period, Carried]:
+        """Return a window nearer to an instant, and what is carried into it, given a month from which on nothing is used.
+
+        The months of one step and one billing are all alike, so the work doesn't grow with their number.
+        """
+        start_ns = window.start_ns
+        if time_ns - start_ns < 2 * _UNSKIPPED_NS or plan.step_at(start_ns)[0] >= start_ns:
+            return window, carried
+        billings = (one.from_ns for one in self._own_months.billings if one.from_ns >= start_ns)
+        until_ns = (
+            min(time_ns, plan.turns_after(start_ns) or time_ns, next(billings, time_ns)) - _UNSKIPPED_NS
+        )
+        if until_ns < window.end_ns or window != self.plan_window(plan, start_ns):
+            return window, carried
+        later = self.plan_window(plan, until_ns)
+        return later, plan.carried_through(
+            window, round((later.start_ns - start_ns) / _MEAN_MONTH_NS), carried
+        )
 
     def latest(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at any instant: an expired grant stays in its last window, and a future one has its first."""
