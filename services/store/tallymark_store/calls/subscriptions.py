@@ -60,6 +60,7 @@ from tallymark_store.partition.takes import raw_events_ns
 _MIGRATED_A_TURN: Final = 25  # accounts: a few milliseconds of the loop's time, as are the next two
 _LISTED_A_TURN: Final = 500
 _COUNTED_A_TURN: Final = 2_000
+_FEATURES_A_TURN: Final = 200  # of all accounts that are migrated in it
 _STEP_S: Final = 0.5  # after which a step of a migration answers
 
 
@@ -309,7 +310,8 @@ class SubscriptionCalls:
         loop, generation = asyncio.get_running_loop(), self._store.generation(partition.partition)
         ledger, group, until_s = partition.judged.ledger, group_of(record.plan), loop.time() + _STEP_S
         at_once, scheduled, cursor = Counter[int](), Counter[int](), step.cursor
-        while accounts := ledger.subscriptions.accounts[cursor : cursor + _MIGRATED_A_TURN]:
+        count = min(_MIGRATED_A_TURN, _FEATURES_A_TURN // max(len(record.uids), 1))
+        while accounts := ledger.subscriptions.accounts[cursor : cursor + count]:
             if loop.time() > until_s or self._store.generation(partition.partition) != generation:
                 break
             now_ns, plans, changes = self._now_ns(self._leading(partition)), plans_with(ledger, record), []

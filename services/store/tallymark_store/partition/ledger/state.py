@@ -290,10 +290,15 @@ class Ledger:
                 self.features, [record for _, record in self.feature_log], self.versions, schemas
             )
             self.tables.use(**draw_tables(self._metrics.draws, schemas.count)._asdict())
+            offsets: dict[
+                int, list[int]
+            ] = {}  # by place, of the first records of its metrics and their loads
+            for slot, usage in self.usage_slots(schemas).items():
+                for rate in self.versions.rates[usage.metric_uid]:
+                    offsets.setdefault(rate.place, []).append(schemas.offsets_of(slot)[0])
             for place, beginning in self.versions.beginnings.items():
                 has_earlier = not beginning.has_opening and any(
-                    schemas.offsets_of(slot)[0] < beginning.offset
-                    for slot in self.usage_slots(schemas, place)
+                    offset < beginning.offset for offset in offsets.get(place, ())
                 )
                 self._rows.array[place, Feature.UNMEASURED_NS] = beginning.append_ns if has_earlier else 0
         return bool(self.features)

@@ -79,14 +79,17 @@ class Source(msgspec.Struct):
 class AccountTerms:
     """The grants of one account and feature. Windows begin unused, or as the opening balance has them.
 
+    Without `carries`, nothing is rolled over: that is enough to find intervals, and needs no earlier windows.
+
     Attributes:
         sources: the grants, and last the default allowance.
         applies_ns: earlier usage is neither used nor over.
         opening_months: MONTH.
     """
 
-    def __init__(self, ledger: Ledger, account: int, place: int) -> None:
+    def __init__(self, ledger: Ledger, account: int, place: int, *, carries: bool = True) -> None:
         self._ledger, self._account, self._place = ledger, account, place
+        self._carries = carries
         self._months = ledger.billings.months_of(account)
         self._windows = GrantWindows(ledger.features[place], self._months)
         self._beginning = ledger.versions.beginnings[place]
@@ -221,7 +224,7 @@ class AccountTerms:
 
     def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
         """Make a plan grant's window that has an instant. With a rollover, the windows before it come first, but for unused ones."""
-        counters, rolls_over = source.counters, plan.rolls_over
+        counters, rolls_over = source.counters, self._carries and plan.rolls_over
         while True:
             last = counters[-1] if counters and rolls_over else None
             period = self._windows.plan_window(

@@ -58,7 +58,8 @@ def make_usage_row(
 ) -> None:
     """Have a usage row of the chain that a grant begins accept an instant, and as much of its interval as has passed."""
     tables = ledger.tables
-    terms = AccountTerms(ledger, int(tables.grants[first]["account"]), int(tables.grants[first]["feature"]))
+    head = tables.grants[first]
+    terms = AccountTerms(ledger, int(head["account"]), int(head["feature"]), carries=False)
     interval = terms.interval_at(time_ns, terms.month_at(time_ns))
     start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
     row = core.find_usage(tables.native, first, source, start_ns, end_ns)
