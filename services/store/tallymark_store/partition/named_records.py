@@ -40,9 +40,11 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
 def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
     """Return alerts with the names of their accounts, and with the caps that they are about."""
     own = judged.ledger.account_caps
+    if not own.has_labels:
+        return named(judged.names, alerts)
     return [
         msgspec.structs.replace(alert, cap=label.cap, cap_value=label.value, cap_label=0)
-        if alert.cap_label and (label := own.label(alert.account_id, alert.cap_label))
+        if (label := own.label(alert.account_id, alert.cap_label))
         else alert
         for alert in named(judged.names, alerts)
     ]

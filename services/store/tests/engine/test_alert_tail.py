@@ -40,7 +40,7 @@ class Records:
         self.fold = self.alerts = self
         self.count = count
         self.positions = AlertPositions()
-        ledger = SimpleNamespace(account_caps=SimpleNamespace(labels={}))
+        ledger = SimpleNamespace(account_caps=SimpleNamespace(has_labels=False))
         self.judged = SimpleNamespace(names=AccountNames(), ledger=ledger)
         self.looked = 0
         self.may_alert = False

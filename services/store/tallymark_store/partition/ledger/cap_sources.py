@@ -74,6 +74,11 @@ class AccountCaps:
         self._customer_labels: dict[int, CustomerLabels] = dict(stored.customer_labels)  # by account
         self._undo: list[_Former] = []
 
+    @property
+    def has_labels(self) -> bool:
+        """Whether some cap has raised an alert."""
+        return bool(self._labels or self._customer_labels)
+
     def of(self, account: int, uid: int) -> list[OwnCap]:
         """Return an account's own caps of a feature, also those that have expired."""
         return self.by_account.get(account, _NONE).get(uid, [])
