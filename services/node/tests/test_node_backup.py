@@ -39,7 +39,7 @@ from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, ServerError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_runtime.cluster.records import CLUSTER, Cluster
-from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget, Writer
@@ -739,3 +739,12 @@ def test_an_object_of_a_backup_appears_once_it_is_committed(tmp_path: Path) -> N
         assert target.names("objects") == ["one"]
     with pytest.raises(InvalidRequestError):
         open_target("nowhere://x")
+
+
+async def test_keys_with_the_same_size_and_checksum_are_two_objects(monkeypatch):
+    monkeypatch.setattr(taking, "google_crc32c", SimpleNamespace(value=lambda _: 7))
+    taker = Taker.__new__(Taker)
+    taker._target, taker._written = MemoryTarget(), set()
+    for value in (b"a", b"b", b"a"):
+        await taker._keys([KeyValue(b"plans/pro", value, 1, 1, 1)])
+    assert len(taker._written) == 2

@@ -11,6 +11,7 @@ where the newest backup's log ends, provided that the leader's log matches at th
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -161,7 +162,9 @@ class Taker:
     async def _keys(self, items: list[KeyValue]) -> BackupObject:
         data = msgspec.msgpack.encode(items)
         crc = int(google_crc32c.value(data))
-        name = layout.object_name("coordinator", "keys", crc, len(data))
+        # No offset names this content, and callers choose much of it.
+        digest = hashlib.blake2b(data, digest_size=16).hexdigest()
+        name = layout.object_name("coordinator", f"{digest}-keys", crc, len(data))
         if not await self._is_there(name, len(data)):
             await self._write(name, data)
         return BackupObject(name, "keys", len(data), crc)
