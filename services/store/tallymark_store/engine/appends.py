@@ -178,8 +178,9 @@ class Appends:
 
     def append_at(self, request: AppendRequest, now_ns: int) -> None:
         """Write a payload of metrics that the partition knows as the next record, and no other record. Raises as the leader answers."""
-        partition = self.leading(request.header.partition)
-        self._judge(request, partition, self._place(partition, as_array(request.payload)), now_ns)
+        partition, payload = self.leading(request.header.partition), request.payload
+        if len(payload) > limits.FRESH_BYTES_MAX or not self._judge(request, partition, None, now_ns):
+            self._judge(request, partition, self._place(partition, as_array(payload)), now_ns)
 
     def _append(self, request: AppendRequest, *, is_resolved: bool = False) -> None:
         header, payload = request.header, request.payload
