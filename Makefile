@@ -13,7 +13,7 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 
 .PHONY: integration load
 
-.PHONY: compiler docs signatures sim etcd network systemd browser node proto bench-cluster bench-alerts bench-archive soak
+.PHONY: compiler docs signatures sim etcd proxies network systemd browser node proto bench-cluster bench-alerts bench-archive soak
 .PHONY: peers bench-peers tidy fuzz aarch64
 .PHONY: help demo test test-all core check format bench clean
 
@@ -95,17 +95,17 @@ test-sim: $(VENV)/.test core compiler ## the simulator's fixed seeds, and the de
 	$(PYTEST) --maxschedchunk 1 -n $(or $(WORKERS),2) $(or $(TESTS),tests/sim) --tier $(or $(TIER),ci,long)
 
 test-slow: test-tools
-	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim --ignore $(TIMED)
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim $(addprefix --ignore ,$(TIMED))
 
 # These tests compare seconds with bounds, so no other test runs beside them.
-TIMED = tests/integration/test_body_budgets.py
+TIMED = tests/integration/test_body_budgets.py tests/integration/test_greedy_callers.py
 test-timed: $(VENV)/.test core
 	$(PYTEST) --tier long $(TIMED)
 
 test-part: $(VENV)/.test etcd core ## all tiers of the tests in TESTS=…
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)
 
-test-tools: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler peers aarch64 clients otel hosts pythons core ## install all that tests outside containers need
+test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies network systemd browser node compiler peers aarch64 clients otel hosts pythons core ## install all that tests outside containers need
 
 catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
 	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
@@ -147,7 +147,11 @@ fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: 
 	$(BIN)/python libs/core/fuzzing.py $(TARGET) --seconds $(SECONDS)
 
 etcd: ## install etcd, which tests of clusters run, where there is none
-	@.ci/install-etcd
+	@.ci/install-server etcd etcd-server
+
+proxies: ## install nginx and haproxy, which tests put in front of the API, where they aren't there
+	@.ci/install-server nginx nginx-light
+	@.ci/install-server haproxy haproxy
 
 network: ## install what tests of cut networks need, where it isn't there
 	@.ci/install-network

@@ -157,7 +157,7 @@ class Etcd(Process):
     """
 
     def __init__(self, host: str, data: Path, *, log: Path, namespace: str = "") -> None:
-        assert shutil.which("etcd"), "etcd isn't there: run .ci/install-etcd"
+        assert shutil.which("etcd"), "etcd isn't there: run `make etcd`"
         self.host, self.port, self.data = host, 2379, data
         self.address = f"{host}:{self.port}"
         clients, peers = f"http://{self.address}", f"http://{host}:2380"

@@ -54,7 +54,7 @@ def test_the_file_of_settings_is_one(tmp_path: Path) -> None:
 @pytest.mark.timeout(300)
 async def test_a_cluster_of_plain_processes(tmp_path: Path) -> None:
     """The page's lines, with free ports, start six ready processes, and the quickstart counts."""
-    assert shutil.which("etcd"), "etcd isn't there: run .ci/install-etcd"
+    assert shutil.which("etcd"), "etcd isn't there: run `make etcd`"
     starting, looking = blocks("docs/guides/run-a-cluster.md", "sh")
     clients, peers, gateway, query, alerts = free_ports(5)
     starting = starting.replace("127.0.0.1:2379", f"127.0.0.1:{clients}")

@@ -34,9 +34,9 @@ def free_ports(count):
 
 
 def etcd_binary():
-    """Return the path of etcd. Without etcd the tests fail: `.ci/install-etcd` installs it."""
+    """Return the path of etcd. Without etcd the tests fail: `make etcd` installs it."""
     found = shutil.which("etcd")
-    assert found is not None, "etcd is not installed: run .ci/install-etcd"
+    assert found is not None, "etcd is not installed: run `make etcd`"
     return found
 
 

@@ -9,12 +9,12 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 from grpclib.testing import ChannelFor
 
 from tallymark_framing.addresses import split_address
+from tallymark_runtime.admission.connections import Admission, Limit
 from tallymark_runtime.generated.grpc.health.v1 import (
     HealthCheckRequest,
     HealthCheckResponseServingStatus,
     HealthStub,
 )
-from tallymark_runtime.monitoring import grpc_health
 from tallymark_runtime.monitoring.grpc_health import Health, HealthServer
 
 SERVING = HealthCheckResponseServingStatus.SERVING
@@ -80,19 +80,30 @@ async def test_an_unknown_service_can_be_watched():
     await watch.aclose()
 
 
-async def test_the_number_of_health_watches_is_bounded(monkeypatch):
-    """A surplus watch is refused until another one ends."""
-    monkeypatch.setattr(grpc_health, "_WATCHERS_MAX", 1)
-    state = Health()
-    first = state.watch(HealthCheckRequest())
-    await next_of(first)
-    with pytest.raises(GRPCError) as caught:
-        await next_of(state.watch(HealthCheckRequest()))
-    assert caught.value.status is Status.RESOURCE_EXHAUSTED
-    await first.aclose()
-    again = state.watch(HealthCheckRequest())
-    assert (await next_of(again)).status == NOT_SERVING
-    await again.aclose()
+@pytest.mark.parametrize("greed", ["watches", "a large message"])
+async def test_a_connection_that_takes_too_much_memory_is_cut(greed):
+    """Another connection is served."""
+    server = HealthServer("127.0.0.1:0", admission=Admission(buffer_bytes=Limit(2**30, 0, 0, 200_000)))
+    address = split_address(await server.start())
+    greedy, modest = Channel(*address), Channel(*address)
+    watches = [HealthStub(greedy).watch(HealthCheckRequest()) for _ in range(4)]
+
+    async def take():
+        if greed == "a large message":
+            await status_of(HealthStub(greedy), "x" * 300_000)
+        for watch in watches:
+            await next_of(watch)
+
+    try:
+        with pytest.raises(StreamTerminatedError):
+            await take()
+        assert await status_of(HealthStub(modest)) == NOT_SERVING
+    finally:
+        greedy.close()
+        modest.close()
+        for watch in watches:
+            await watch.aclose()
+        await server.close()
 
 
 async def test_a_grpc_server_reports_its_end_to_watches():

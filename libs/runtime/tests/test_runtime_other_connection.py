@@ -12,6 +12,8 @@ from tallymark_framing import local_connections
 from tallymark_framing.addresses import split_address
 from tallymark_protocol.messages import FrameType, Hello, Welcome
 from tallymark_protocol.wire.connection import Connection, Role
+from tallymark_runtime.admission.connections import Admission, Limit
+from tallymark_runtime.auth.access import Guard
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.server import http_hint
 from tallymark_runtime.server.endpoint import ServerLimits
@@ -62,12 +64,13 @@ class Greeter(HandlerBase):
 
 
 @asynccontextmanager
-async def serving(**limits):
+async def serving(admission=None, **limits):
     """Start a server that knows frames and echoes."""
     server = FrameServer(
         Greeter(),
         lambda: Welcome(1, "node-1", "ingest", 0),
         limits=ServerLimits(**limits),
+        guard=Guard(admission=admission),
         others={b"ECHO": Echo, **dict.fromkeys(http_hint.FIRST_BYTES, http_hint.HttpGuide)},
     )
     await server.start()
@@ -111,10 +114,10 @@ async def test_the_first_bytes_choose_the_protocol(cut):
             writer.write(REQUEST[:cut])
             assert (await native.request(FrameType.INGEST, b"chunk")).body == b"chunk"
             if 0 < cut < 16:
-                await until(lambda: server.partial_bytes == cut)
+                await until(lambda: server.admission.buffer_bytes == cut)
             writer.write(REQUEST[cut:] + REQUEST)
             assert await reader.readexactly(40) == REQUEST + REQUEST
-            assert server.partial_bytes == 0
+            assert server.admission.buffer_bytes == 0
             assert len(server.connections) == 2
         await native.close()
         await until(lambda: not server.connections)
@@ -158,15 +161,18 @@ async def test_only_the_beginning_of_a_connection_chooses():
 
 async def test_incomplete_requests_are_bounded():
     """All connections share the bound."""
-    async with serving(partial_bytes_max=18) as server, connected(server) as (reader, writer):
+    async with (
+        serving(Admission(buffer_bytes=Limit(18, 0, 0, 0))) as server,
+        connected(server) as (reader, writer),
+    ):
         writer.write(REQUEST + REQUEST[:18])
         assert await reader.readexactly(20) == REQUEST
-        assert server.partial_bytes == 18
+        assert server.admission.buffer_bytes == 18
         writer.write(REQUEST[18:19])
         with contextlib.suppress(ConnectionError):
             assert not await reader.read()
         await until(lambda: not server.connections)
-        assert server.partial_bytes == 0
+        assert server.admission.buffer_bytes == 0
 
 
 async def test_a_paused_server_reads_from_nobody():
@@ -220,7 +226,7 @@ async def test_silent_connections_are_closed():
         connection.sweep(since + 1e6)
         assert connection.is_connected
         writer.write(b"ECHO")
-        await until(lambda: server.partial_bytes == 4)
+        await until(lambda: server.admission.buffer_bytes == 4)
         connection.sweep(connection.last_received + 1.0)
         assert connection.is_connected
         connection.sweep(connection.last_received + 3.0)

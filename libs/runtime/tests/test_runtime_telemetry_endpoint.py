@@ -9,6 +9,7 @@ import random
 import pytest
 import uvloop
 
+from tallymark_runtime.admission.connections import Admission, Limit
 from tallymark_runtime.monitoring.endpoint import REQUEST_BYTES_MAX, Endpoint
 from tallymark_runtime.monitoring.readiness import Readiness
 from tallymark_runtime.monitoring.telemetry import Family, Telemetry
@@ -279,21 +280,18 @@ def test_a_connection_gets_one_answer(run):
 
 
 def test_the_endpoints_connections_are_bounded(run):
-    """A surplus connection is closed at once. There is room again when others end."""
+    """A probe is answered however many connections are idle: the oldest of them is closed."""
 
     async def main():
-        async with _serving(connections_max=3) as (endpoint, _):
+        async with _serving(admission=Admission(Limit(10, 3, 3, 3))) as (endpoint, _):
             held = [await _open(endpoint) for _ in range(3)]
             await _until(lambda: len(endpoint.connections) == 3)
-            reader, writer = await _open(endpoint)
+            assert await _is_well(endpoint)
             with contextlib.suppress(ConnectionError):
-                assert await asyncio.wait_for(reader.read(), WAIT_S) == b""
-            writer.close()
-            assert len(endpoint.connections) == 3
+                assert await asyncio.wait_for(held[0][0].read(), WAIT_S) == b""
+            await _until(lambda: len(endpoint.connections) == 2)
             for _, other in held:
                 other.close()
-            await _until(lambda: not endpoint.connections)
-            assert await _is_well(endpoint)
 
     run(main)
 

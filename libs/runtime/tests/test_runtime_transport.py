@@ -32,6 +32,8 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.wire.codec import decode_error, encode
 from tallymark_protocol.wire.connection import Connection, Role, State
+from tallymark_runtime.admission.connections import Admission, Limit
+from tallymark_runtime.auth.access import Guard
 from tallymark_runtime.network.peer import PeerClient, PeerOptions
 from tallymark_runtime.server.endpoint import ServerLimits
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
@@ -104,10 +106,10 @@ def welcome():
 
 
 @asynccontextmanager
-async def serving(*, limits=None, options=None):
+async def serving(*, limits=None, options=None, admission=None):
     """Start a server with a recorder, and a client."""
     recorder = Recorder()
-    server = FrameServer(recorder, welcome, limits=limits or ServerLimits())
+    server = FrameServer(recorder, welcome, limits=limits or ServerLimits(), guard=Guard(admission=admission))
     address = await server.start()
     client = PeerClient(address, rng=random.Random(1), options=options or PeerOptions())
     try:
@@ -656,18 +658,31 @@ async def test_surplus_calls_are_refused():
         recorder.go_on.set()
         results = await asyncio.gather(*calls, return_exceptions=True)
         assert sum(isinstance(result, CoordinatorResult) for result in results) == 2
-        assert server.calls == 0
+        assert server.calls.count == 0
 
 
-async def test_surplus_connections_are_refused():
+async def test_a_surplus_connection_is_refused_if_all_others_are_at_work():
     """The error has the reason."""
-    async with serving(limits=ServerLimits(connections_max=1)) as (server, _, client):
-        await client.connect()
+    async with serving(admission=Admission(Limit(1, 1, 1, 1))) as (server, recorder, client):
+        call = asyncio.create_task(client.call(CoordinatorCall("wait", b""), CoordinatorResult))
+        await until(lambda: server.calls.count)
         other = PeerClient(server.address, rng=random.Random(2))
         with pytest.raises(BackpressureError, match="too many connections"):
             await other.connect()
         await other.close()
+        recorder.go_on.set()
+        await call
+
+
+async def test_a_surplus_connection_evicts_an_idle_one():
+    """The evicted client is told why."""
+    async with (
+        serving(admission=Admission(Limit(1, 1, 1, 1))) as (server, _, client),
+        raw_client(server.address) as idle,
+    ):
         await client.request(FrameType.INGEST, b"")
+        await idle.wait(lambda: idle.is_lost)
+        assert "too many connections" in idle.connection.refusal.message
 
 
 async def test_requests_beyond_the_bound_wait_in_order():
@@ -776,10 +791,10 @@ async def test_a_peer_that_reads_no_answers_is_disconnected():
 
 
 async def test_unread_answers_are_bounded_over_all_connections():
-    """The connection with the most unread answers is cut, and the others go on."""
-    bounds = ServerLimits(write_buffer_high_bytes=64 * 1024, unread_bytes_max=16 * 1024 * 1024)
+    """The connection that has read nothing for the longest time is cut, and the others go on."""
+    admission = Admission(buffer_bytes=Limit(16 * 1024 * 1024, 0, 0, 0))
     async with (
-        serving(limits=bounds) as (server, recorder, client),
+        serving(admission=admission) as (server, recorder, client),
         raw_client(server.address) as first,
         raw_client(server.address) as second,
     ):
@@ -790,26 +805,27 @@ async def test_unread_answers_are_bounded_over_all_connections():
             connection.in_flight += 1
             connection.respond(1, FrameType.RECEIPT, bytes(size * 1024 * 1024))
         await recorder.wait(lambda: recorder.gone)
-        assert [connection.is_connected for connection in slow] == [True, False]
+        assert [connection.is_connected for connection in slow] == [False, True]
         await client.request(FrameType.INGEST, b"a")
 
 
 async def test_incomplete_frames_are_bounded_over_all_connections():
-    """The connection that exceeds the bound is refused, and the others go on. Complete frames don't count."""
+    """The connection that has stalled is refused, and the others go on. Complete frames don't count."""
+    admission = Admission(buffer_bytes=Limit(1_000, 0, 0, 0))
     async with (
-        serving(limits=ServerLimits(partial_bytes_max=1_000)) as (server, _, client),
+        serving(admission=admission) as (server, _, client),
         raw_client(server.address) as first,
         raw_client(server.address) as second,
     ):
-        whole = first.connection.send(FrameType.INGEST, bytes(800), request_id=1)
-        first.transport.write(whole[:-1])
-        await until(lambda: server.partial_bytes > 0)
-        second.transport.write(second.connection.send(FrameType.INGEST, bytes(800), request_id=1)[:-1])
-        await second.wait(lambda: second.is_lost)
-        assert second.connection.refusal.code == ErrorCode.OVERLOADED
-        first.transport.write(whole[-1:])
-        await first.wait(lambda: first.frames[-1].request_id == 1)
-        assert server.partial_bytes == 0
+        first.transport.write(first.connection.send(FrameType.INGEST, bytes(800), request_id=1)[:-1])
+        await until(lambda: admission.buffer_bytes > 0)
+        whole = second.connection.send(FrameType.INGEST, bytes(800), request_id=1)
+        second.transport.write(whole[:-1])
+        await first.wait(lambda: first.is_lost)
+        assert first.connection.refusal.code == ErrorCode.OVERLOADED
+        second.transport.write(whole[-1:])
+        await second.wait(lambda: second.frames[-1].request_id == 1)
+        assert admission.buffer_bytes == 0
         await client.request(FrameType.INGEST, bytes(5_000))
 
 
@@ -852,7 +868,7 @@ async def test_a_server_answers_open_requests_before_it_ends():
         data = client.submit(FrameType.INGEST, b"data", timeout_s=WAIT_S)
         call = asyncio.create_task(client.call(CoordinatorCall("wait", b""), CoordinatorResult))
         crossing.transport.write(crossing.connection.send(FrameType.INGEST, b"held", request_id=1))
-        await recorder.wait(lambda: len(recorder.waiting) == 2 and server.calls == 1)
+        await recorder.wait(lambda: len(recorder.waiting) == 2 and server.calls.count == 1)
         late = crossing.connection.send(FrameType.INGEST, b"late", request_id=2)
         closing = asyncio.create_task(server.close(deadline_s=WAIT_S))
         await crossing.wait(lambda: crossing.connection.state is State.DRAINING)
@@ -965,7 +981,7 @@ async def test_a_handler_can_answer_a_call_without_a_task():
     async with prompt() as (server, handler, client):
 
         def answer(connection, request_id, call):
-            assert server.calls == 0
+            assert server.calls.count == 0
             connection.respond(request_id, FrameType.RESULT, encode(StatusResult("at once", [], 1, False)))
             return True
 
@@ -996,7 +1012,7 @@ async def test_an_error_of_a_call_without_a_task_is_its_answer():
             with pytest.raises(TallymarkError) as caught:
                 await client.call(StoreStatus(), StatusResult)
             assert code is None or caught.value.code == code
-        assert server.calls == 0
+        assert server.calls.count == 0
 
 
 async def test_a_call_of_a_lost_connection_starts_no_task():
@@ -1018,7 +1034,7 @@ async def test_a_call_of_a_lost_connection_starts_no_task():
             await asked
         await until(lambda: not server.connections)
         connection.run_call(request_id, call, handler.deadlines[-1])
-        assert (server.calls, connection.in_flight) == (0, 0)
+        assert (server.calls.count, connection.in_flight) == (0, 0)
 
 
 async def test_a_node_of_another_role_names_itself():

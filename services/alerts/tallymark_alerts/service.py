@@ -16,6 +16,7 @@ import msgspec
 from tallymark_alerts.alert_source import AlertSource
 from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.erasures import Erasures
+from tallymark_alerts.filters import NAMES_MAX
 from tallymark_alerts.lost_leaders import LostLeaders
 from tallymark_alerts.senders import SENDER_CALLS, Senders, SendersConfig
 from tallymark_alerts.stores import AskedStores
@@ -27,6 +28,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFetch, Call, Message, Welcome
 from tallymark_protocol.values.partitions import Move, Partitioning
+from tallymark_runtime.admission.callers import CallerId, CallerKind
+from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.monitoring.instruments import count_in
@@ -127,6 +130,9 @@ class AlertsService(HandlerBase):
             self.webhooks.owners.falls_here,
         )
         self._erasures = Erasures(coordinator, config.partition_count, self._forget_name)
+        self._subscribers = Quota(
+            "subscribers' filters", count_max=SERVER_LIMITS.calls_max, size_max=NAMES_MAX
+        )
         self._server = FrameServer(self, self._welcome, limits=SERVER_LIMITS, guard=guard)
 
     async def start(self) -> None:
@@ -191,7 +197,7 @@ class AlertsService(HandlerBase):
         """Answer a subscriber, or a call about webhooks or senders."""
         if isinstance(call, AlertsFetch):
             try:
-                batch = await self._fetch(call)
+                batch = await self._fetch(call, connection.caller_id)
                 if self._access is not None:
                     self._access.check(
                         connection.caller, call
@@ -211,16 +217,22 @@ class AlertsService(HandlerBase):
                 return await self.senders.answer(call)
         return await super().on_call(connection, call)
 
-    async def _fetch(self, call: AlertsFetch) -> AlertsBatch:
+    async def _fetch(self, call: AlertsFetch, caller: CallerId) -> AlertsBatch:
         check_fetch(call, self._config.partition_count)
         left = less_margin(call_deadline() - asyncio.get_running_loop().time())
-        return await self.source.next_batch(
-            account_ids=call.account_ids,
-            metric_codes=call.metric_codes,
-            since=call.since,
-            limit=call.limit,
-            wait_s=min(call.wait_ms / 1000, left),
-        )
+        # Subscribers with equal filters share the filter. Only callers that compete with others count each of them.
+        names = len(call.account_ids) + len(call.metric_codes) if caller.kind is CallerKind.KEY else 0
+        self._subscribers.take(caller, names)
+        try:
+            return await self.source.next_batch(
+                account_ids=call.account_ids,
+                metric_codes=call.metric_codes,
+                since=call.since,
+                limit=call.limit,
+                wait_s=min(call.wait_ms / 1000, left),
+            )
+        finally:
+            self._subscribers.release(caller, names)
 
 
 async def serve(

@@ -15,6 +15,10 @@ SYNC and ASYNC requests never share an append.
 therefore waits until it has as many requests as the previous batch, for about the time that a batch takes. Otherwise the first
 callers to return would each get a batch of their own.
 
+**Quotas.** Requests wait in the order of their arrival, so one key's backlog would delay every caller. The shell stops reading from
+a key whose requests take a quarter of `pending_bytes_max`, and the core refuses those that would take more than half. While a
+partition fails, its requests would fill every key's quota, so only the limits of `append_sender` hold.
+
 **One response.** Every request is answered exactly once. A request that is unresolved at its deadline gets a receipt that lists
 the partitions that did not respond, so its caller can resend the same chunk.
 """
@@ -24,6 +28,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections import deque
+from collections.abc import Hashable
 from operator import attrgetter
 from typing import Any, Final
 
@@ -79,6 +84,7 @@ _LOOK_UP: Final = int(FrameType.LOOK_UP)
 _TOGETHER_REQUESTS_MAX: Final = 64
 _TOGETHER_EVENTS_MAX: Final = 8_192
 _BATCHES_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
+_KEY_IS_FULL: Final = "this key has too many pending requests at the gateway"
 _DEADLINES_MIN: Final = 1_024  # entries below which the heap of deadlines is left alone
 
 
@@ -103,6 +109,7 @@ class Gateway(AppendSender):
         self._deadlines: list[tuple[int, int, Request]] = []
         self.answers: list[Answer] = []  # see `take_answers`
         self._waiting_count = 0  # requests that wait to be split, those included that have expired
+        self._bytes_by_caller: dict[Hashable, int] = {}  # the cost of each caller's open requests
 
     # ------------------------------------------------------------ for the shell
 
@@ -115,6 +122,11 @@ class Gateway(AppendSender):
     def is_relieved(self) -> bool:
         """Whether reading may go on after `is_full` (five eighths of the bound)."""
         return 8 * (self.pending_bytes - self._given_up_bytes) <= 5 * self.config.pending_bytes_max
+
+    def is_full_for(self, caller: Hashable) -> bool:
+        """Return whether reading from one caller should stop for now."""
+        own = self._bytes_by_caller.get(caller, 0)
+        return 4 * own >= self.config.pending_bytes_max and not self._failing_bytes
 
     @property
     def has_more(self) -> bool:
@@ -159,8 +171,12 @@ class Gateway(AppendSender):
         now_ns: int,
         *,
         kind: int = FrameType.INGEST,
+        caller: Hashable | None = None,
     ) -> None:
-        """Take a frame with a chunk: INGEST, TAKE or LOOK_UP. Call `tick` once all frames that came together are taken."""
+        """Take a frame with a chunk: INGEST, TAKE or LOOK_UP. Call `tick` once all frames that came together are taken.
+
+        A request with a `caller` counts for that caller's quota.
+        """
         try:
             events, flags, metrics = sizes_of(body)
         except RemoteProtocolError as error:
@@ -175,15 +191,20 @@ class Gateway(AppendSender):
         config = self.config
         size = len(body)
         cost = size + 8 * events + REQUEST_OVERHEAD_BYTES
-        if self.pending_bytes + cost > config.pending_bytes_max:
+        own = 0 if caller is None else self._bytes_by_caller.get(caller, 0)
+        is_full = self.pending_bytes + cost > config.pending_bytes_max
+        if is_full or (own and 2 * (own + cost) > config.pending_bytes_max and not self._failing_bytes):
             details = {"retry_after_ms": config.retry_after_ms}
-            message = "the gateway's memory for pending requests is full"
+            message = "the gateway's memory for pending requests is full" if is_full else _KEY_IS_FULL
             self._refuse(connection, request_id, WireError(int(ErrorCode.OVERLOADED), True, message, details))
             return
         timeout = timeout_ms * 1_000_000 if timeout_ms else config.request_timeout_ns
         timeout = min(timeout, config.request_timeout_ns_max)
         deadline = now_ns + timeout - min(timeout // 10, config.answer_margin_ns_max)
         request = Request(connection, request_id, kind, body, events, metrics, deadline, now_ns)
+        if caller is not None:
+            request.caller, request.cost = caller, cost
+            self._bytes_by_caller[caller] = own + cost
         counters = self.counters
         counters.chunks += 1
         counters.events += events
@@ -469,6 +490,8 @@ class Gateway(AppendSender):
         """Forget a request that is being answered."""
         del self._open[request]
         self.pending_bytes -= REQUEST_OVERHEAD_BYTES
+        if request.cost and (left := self._bytes_by_caller.pop(request.caller) - request.cost):
+            self._bytes_by_caller[request.caller] = left
         deadlines = self._deadlines
         while deadlines and deadlines[0][2] not in self._open:  # requests are mostly answered in order
             heapq.heappop(deadlines)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Any
 
 import msgspec
@@ -39,6 +40,8 @@ class Request(msgspec.Struct, eq=False):
     metrics: int
     deadline_ns: int
     arrived_ns: int
+    caller: Hashable | None = None  # if the request counts for a caller's quota
+    cost: int = 0  # what it counts there, in bytes
     left: dict[int, int] = {}  # once split: partition -> events, of the partitions without an answer
     runs: list[PartitionRun] = []
     outcomes: list[EventOutcome] = []

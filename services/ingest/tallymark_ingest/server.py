@@ -54,6 +54,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.rules.audit import OPERATION
 from tallymark_protocol.wire.codec import decode_appended
 from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.auth.delegation import CallersRights
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
@@ -64,6 +65,7 @@ from tallymark_runtime.server.http_hint import HttpGuide
 from tallymark_runtime.stores.connections import StoreConnections
 from tallymark_runtime.system.clock import Clock
 
+_KEY: Final = CallerKind.KEY
 # By the type of a caller's frame that of its appends.
 _APPENDS: Final = {
     int(FrameType.INGEST): int(FrameType.APPEND),
@@ -130,6 +132,9 @@ class GatewayServer(HandlerBase):
         self._is_scheduled = False
         self._turn_ns = 0  # the time as this turn knows it; 0 outside of one
         self._is_paused = False
+        self._suspended: list[
+            CallerId
+        ] = []  # keys that aren't read from, because they have too much in flight
         self._much_bytes = (
             config.core.pending_bytes_max // 2
         )  # in flight, from which on the core is asked whether it is full
@@ -182,6 +187,7 @@ class GatewayServer(HandlerBase):
             return
         now = self._clock.monotonic_ns()
         ingest = self.core.ingest
+        caller = connection.caller_id if connection.caller_id.kind is _KEY else None
         for frame in frames:
             if frame.type not in _APPENDS:
                 connection.respond_error(
@@ -189,9 +195,20 @@ class GatewayServer(HandlerBase):
                     InvalidRequestError("a gateway doesn't accept appends: send them to the leader"),
                 )
             elif frame.body.find(OWN_CODE, 0, CODES_END) < 0 or frame.type == FrameType.LOOK_UP:
-                ingest(connection, frame.request_id, frame.body, frame.timeout_ms, now, kind=frame.type)
+                ingest(
+                    connection,
+                    frame.request_id,
+                    frame.body,
+                    frame.timeout_ms,
+                    now,
+                    kind=frame.type,
+                    caller=caller,
+                )
             else:
-                self._ingest_audited(connection, frame, now)
+                self._ingest_audited(connection, frame, now, caller)
+        if caller is not None and self.core.is_full_for(caller) and caller not in self._suspended:
+            self._suspended.append(caller)
+            self._server.admission.suspend(caller)
         if not self._is_scheduled:
             if self.core.batches:  # other requests may join the next batch
                 self._is_scheduled = True
@@ -200,7 +217,9 @@ class GatewayServer(HandlerBase):
                 self._turn_ns = now
                 self._run()
 
-    def _ingest_audited(self, connection: ServerConnection, frame: Frame, now_ns: int) -> None:
+    def _ingest_audited(
+        self, connection: ServerConnection, frame: Frame, now_ns: int, caller: CallerId | None
+    ) -> None:
         """Take a chunk that may have grants, or other changes that the audit log lists."""
         try:
             receiver = self._audited.receiver_for(connection, frame.body, self._calls.actor_of(connection))
@@ -208,7 +227,13 @@ class GatewayServer(HandlerBase):
             connection.respond_error(frame.request_id, error)
         else:
             self.core.ingest(
-                receiver, frame.request_id, frame.body, frame.timeout_ms, now_ns, kind=frame.type
+                receiver,
+                frame.request_id,
+                frame.body,
+                frame.timeout_ms,
+                now_ns,
+                kind=frame.type,
+                caller=caller,
             )
 
     def _ingest_own(self, answer: Answer, chunk: bytes, timeout_ms: int) -> None:
@@ -263,6 +288,8 @@ class GatewayServer(HandlerBase):
                 self._send(append, now)
         if core.answers:
             self._answer()
+        elif self._suspended:  # a partition may have begun to fail
+            self._resume_callers()
         if self._is_paused or core.pending_bytes > self._much_bytes:
             self._pause()
         if core.soonest_ns < self._timer_ns:
@@ -270,6 +297,8 @@ class GatewayServer(HandlerBase):
 
     def _answer(self) -> None:
         answers = self.core.take_answers()
+        if self._suspended:
+            self._resume_callers()
         if len(answers) == 1:
             (answer,) = answers
             answer.connection.respond(answer.request_id, answer.kind, answer.body)
@@ -281,6 +310,11 @@ class GatewayServer(HandlerBase):
             )
         for connection, found in by_connection.items():
             connection.respond_all(found)
+
+    def _resume_callers(self) -> None:
+        for caller in [one for one in self._suspended if not self.core.is_full_for(one)]:
+            self._suspended.remove(caller)
+            self._server.admission.resume(caller)
 
     def _pause(self) -> None:
         """Read nothing more from callers while too much is in flight; read on once enough is done."""

@@ -473,6 +473,25 @@ def test_memory_is_bounded_and_requests_above_the_bound_are_refused():
     assert gateway.pending_bytes == 0
 
 
+def test_one_key_takes_half_of_the_memory_at_most():
+    """At a quarter the gateway asks for a pause of that key alone, and the key's memory is given back in the end."""
+    gateway, leaders = _gateway(pending_bytes_max=64 * 1024), _leaders()
+    chunk = encode_chunk([Ev(account=_account(0)) for _ in range(100)], plain=True)
+    pauses_at = None
+    while not gateway.answers:
+        gateway.ingest("c", gateway.open_requests + 1, chunk, 0, 0, caller="greedy")
+        pauses_at = pauses_at or (gateway.is_full_for("greedy") and gateway.pending_bytes)
+    (refusal,) = _receipts(gateway).values()
+    assert (refusal.code, refusal.retriable) == (ErrorCode.OVERLOADED, True)
+    assert 16 * 1024 <= pauses_at < gateway.pending_bytes <= 32 * 1024
+    gateway.ingest("c", 0, chunk, 0, 0, caller="modest")
+    assert (gateway.answers, gateway.is_full, gateway.is_full_for("modest")) == ([], False, False)
+    gateway.tick(0)
+    while appends := gateway.take_appends():
+        _serve(gateway, leaders, appends)
+    assert gateway._bytes_by_caller == {}
+
+
 def test_a_partition_without_leader_does_not_take_all_the_room():
     """Its appends pile up to half of the bound; requests for other partitions are served."""
     gateway, leaders = _gateway(pending_bytes_max=256 * 1024, appends_in_flight_max=2), _leaders()
@@ -482,10 +501,15 @@ def test_a_partition_without_leader_does_not_take_all_the_room():
         number += 1
         now += 3 * MS
         gateway.ingest(
-            "c", number, encode_chunk([Ev(account=dead)] * 100, sequence=number, plain=True), 0, now
+            "c",
+            number,
+            encode_chunk([Ev(account=dead)] * 100, sequence=number, plain=True),
+            0,
+            now,
+            caller="key",
         )
         number += 1
-        gateway.ingest("c", number, encode_chunk([Ev(account=alive)], sequence=number), 0, now)
+        gateway.ingest("c", number, encode_chunk([Ev(account=alive)], sequence=number), 0, now, caller="key")
         gateway.tick(now)
         for append in gateway.take_appends():
             if append.partition == 0:
@@ -495,6 +519,7 @@ def test_a_partition_without_leader_does_not_take_all_the_room():
                 _serve(gateway, leaders, [append], now)
         told.update(_receipts(gateway))
         assert not gateway.is_full
+        assert not gateway.is_full_for("key")
     assert gateway.is_relieved
     assert all(told[k].runs for k in range(2, number + 1, 2))
     overloaded = [told[k] for k in range(1, number, 2) if k in told]

@@ -97,9 +97,10 @@ class Node:
         """Return the addresses as the line `ready` has them."""
         scheme = "https" if settings.tls_cert else "http"
         telemetry = f" telemetry={self.monitor.address}" if self.monitor.address else ""
+        grpc = f" grpc={self.grpc_address}" if self.grpc_address else ""
         return (
             f"gateway={self.address} query={self.query_address} store={self.store_address} "
-            f"alerts={self.alerts_address} api={scheme}://{self.api_address}{telemetry}"
+            f"alerts={self.alerts_address} api={scheme}://{self.api_address}{telemetry}{grpc}"
         )
 
 
@@ -161,7 +162,9 @@ async def roles_running(
         stack.enter_context(polling(settings.poll_us, clock))
         stack.push_async_callback(coordinator.close)
         protection = await stack.enter_async_context(protected(settings, place.secret))
-        monitor = await stack.enter_async_context(monitored(settings, clock, protection.context))
+        monitor = await stack.enter_async_context(
+            monitored(settings, clock, protection.context, protection.admission)
+        )
         hosted: CoordinatorService | RemoteCoordinator
         coordinator_failed: tuple[asyncio.Event, ...]
         if isinstance(coordinator, FileCoordinator):

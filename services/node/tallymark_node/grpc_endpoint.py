@@ -49,6 +49,7 @@ async def grpc_served(
         handlers=handlers,
         context=guard.context,
         allows=lambda authorization: _check(guard, authorization),
+        admission=guard.admission,
     )
     try:
         address = await server.start()

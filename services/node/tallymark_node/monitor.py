@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
 from tallymark_runtime.monitoring.readiness import Check, Readiness
 from tallymark_runtime.system.clock import Clock
@@ -140,7 +141,7 @@ class Monitor:
 
 @contextlib.asynccontextmanager
 async def monitored(
-    settings: Settings, clock: Clock, context: ssl.SSLContext | None = None
+    settings: Settings, clock: Clock, context: ssl.SSLContext | None, admission: Admission
 ) -> AsyncIterator[Monitor]:
     """Serve the telemetry endpoint, if the setting is there; stop at the end.
 
@@ -151,6 +152,7 @@ async def monitored(
         yield Monitor(settings, clock, None, Readiness())
         return
     # Late: a process without telemetry needs none of it.
+    from tallymark_runtime.monitoring.admission_telemetry import add_admission
     from tallymark_runtime.monitoring.endpoint import Endpoint
     from tallymark_runtime.monitoring.loop_telemetry import add_loop
     from tallymark_runtime.monitoring.stalls import StallWatch
@@ -159,8 +161,9 @@ async def monitored(
     telemetry = Telemetry(clock, node_id=settings.node_id, version=software_version())
     watch = StallWatch(clock)
     telemetry.add("loop", lambda scrape: add_loop(watch, scrape))
+    telemetry.add("admission", lambda scrape: add_admission(admission, scrape))
     readiness = Readiness()
-    endpoint = Endpoint(telemetry, readiness)
+    endpoint = Endpoint(telemetry, readiness, admission=admission)
     try:
         address = await endpoint.start(settings.telemetry, context)
     except (OSError, ValueError) as error:

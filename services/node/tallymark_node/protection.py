@@ -18,6 +18,7 @@ from tallymark_framing.identity import Identity, introduce, is_loopback
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.values.keys import SECRET_BYTES, key_of
+from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.auth.access import Access, Guard, KeyCatalog, check_cluster_secret
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.tls import POLL_S, CertificateFiles, node_context, server_context
@@ -34,9 +35,11 @@ class Protection:
     Attributes:
         identity: presented to other nodes.
         context: encrypts the ports that applications and people connect to; None without a certificate.
+        admission: divides the process among the callers of all its ports.
     """
 
     def __init__(self, settings: Settings, own_secret: str) -> None:
+        self.admission = Admission()
         self._secret_file = _secret_file(settings)
         self._own_secret = own_secret
         self._admin_key = settings.admin_key
@@ -87,7 +90,9 @@ class Protection:
         open_to_keys, for_nodes = Access(catalog, clock), Access(catalog, clock, only_nodes=True)
         self._accesses += [open_to_keys, for_nodes]
         self._accept()
-        return Guard(open_to_keys, self.context), Guard(for_nodes, self._server(asks=True))
+        return Guard(open_to_keys, self.context, self.admission), Guard(
+            for_nodes, self._server(asks=True), self.admission
+        )
 
     def _accept(self) -> None:
         admins = [self._admin_key] if self._admin_key else []

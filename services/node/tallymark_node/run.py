@@ -106,7 +106,9 @@ async def running(
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(polling(settings.poll_us, clock))
         protection = await stack.enter_async_context(protected(settings))
-        monitor = await stack.enter_async_context(monitored(settings, clock, protection.context))
+        monitor = await stack.enter_async_context(
+            monitored(settings, clock, protection.context, protection.admission)
+        )
         monitor.readiness.starting(role)
         if role == "store":
             embedded = open_coordinator(settings) if settings.coordinator == "embedded" else None

@@ -33,6 +33,7 @@ from tallymark_protocol.rules.access import _RIGHTS, Right
 from tallymark_protocol.values.account_names import first_number
 from tallymark_protocol.values.keys import TokenClaims, digest_of
 from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.admission.callers import ANONYMOUS_CALLERS, OPEN_CALLERS, CallerKind
 from tallymark_runtime.auth.access import Access, Caller, Guard, KeyCatalog, KeyRecord
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.network.peer import PeerClient
@@ -484,3 +485,29 @@ async def test_a_dead_customer_token_is_no_missing_key(tmp_path):
                 pass
         for other in ("", "a text of another product"):
             assert (await asyncio.to_thread(http_status, node, "GET", path, None, other))[0] == 200
+
+
+def test_only_a_valid_key_or_token_is_a_caller_of_its_own():
+    """A stranger can't multiply its quota by inventing keys, and all tokens of an account have one quota."""
+    clock = ManualClock()
+    catalog = KeyCatalog(MemoryCoordinator(clock), clock)
+    catalog.take(KeyRecord(name="shop", digest=digest_of("tm_shop"), rights=["read"]))
+    access = Access(catalog, clock)
+
+    def token(issuer, expires_ns):
+        claims = TokenClaims(
+            issuer=digest_of(issuer), account_id=7, account="", expires_ns=clock.now_ns() + expires_ns
+        )
+        return Caller(digest=claims.issuer, claims=claims)
+
+    strangers = [
+        None,
+        *map(access.identify, ("", "tm_invented", "tmc_invented")),
+        token("tm_shop", 0),
+        token("tm_revoked", 1),
+    ]
+    assert set(map(access.caller_id, strangers)) == {OPEN_CALLERS}
+    catalog.is_required = True
+    assert set(map(access.caller_id, strangers)) == {ANONYMOUS_CALLERS}
+    assert access.caller_id(access.identify("tm_shop")).kind is CallerKind.KEY
+    assert {access.caller_id(token("tm_shop", later)) for later in (1, 2)} == {(CallerKind.TOKEN, 7)}

@@ -163,7 +163,11 @@ class Cluster:
             return False
         for gateway in self.gateways:
             core = gateway.server.core
-            if core.open_requests or any(core._live) or gateway.server._server.calls:
+            if (
+                core.open_requests
+                or any(core._live)
+                or any(one._calls for one in gateway.server._server.connections)
+            ):
                 return False
         return self._is_committed() and not self.has_operations()
 

@@ -43,8 +43,7 @@ class Net:
         self.wires = Wires(self.world, self.network, random.Random(2))
         self.a, self.b = self.process("a"), self.process("b")
         self.client, self.server = Talker(self.world), Talker(self.world)
-        listening = self.b.create_task(self.b.create_server(lambda: self.server, "b", 1))
-        assert self.world.run(SECOND, listening.done)
+        self.b.listen("b:1", lambda: self.server)
         connecting = self.a.create_task(self.a.create_connection(lambda: self.client, "b", 1))
         assert self.world.run(2 * SECOND, connecting.done)
 

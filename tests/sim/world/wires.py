@@ -1,6 +1,6 @@
 """Simulated TCP: connections between processes, by way of the links of `Network`.
 
-A `WiredLoop` is a process's loop whose `create_connection` and `create_server` work, so that clients and servers run as they
+A `WiredLoop` is a process's loop whose `create_connection` and `listen` work, so that clients and servers run as they
 are. Bytes arrive in order, and each piece takes its time. A cut link loses none: the sender's machine sends them again until
 they arrive, however late. So an old request may take effect long after its caller gave up.
 
@@ -15,6 +15,8 @@ import random
 from collections import deque
 from collections.abc import Callable
 from typing import Any
+
+from tallymark_framing.addresses import split_address
 
 from .loop import MILLISECOND, ProcessLoop, World
 from .network import Network
@@ -55,23 +57,17 @@ class WiredLoop(ProcessLoop):
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         return await self.plug.connect(protocol_factory, host, port)
 
-    async def create_server(  # type: ignore[override]
-        self, protocol_factory: Factory, host: str, port: int, **_: Any
-    ) -> Listener:
-        return self.plug.listen(protocol_factory, host, port)
+    def listen(self, address: str, accept: Factory) -> Callable[[], None]:
+        return self.plug.listen(accept, *split_address(address)).close
 
 
 class Listener:
-    """A listening socket, and the `asyncio.Server` that has it."""
+    """A listening socket."""
 
     def __init__(self, plug: Plug, accept: Factory, host: str, port: int) -> None:
         self.plug = plug
-        self.sockets = [self]
         self._accept = accept
         self._name = (host, port)
-
-    def getsockname(self) -> tuple[str, int]:
-        return self._name
 
     def accept(self, wire: Wire) -> None:
         """Have the process take a connection."""
@@ -79,9 +75,6 @@ class Listener:
 
     def close(self) -> None:
         self.plug.wires.listeners.pop(self._name, None)
-
-    async def wait_closed(self) -> None:
-        """Return at once: nothing else is to be waited for."""
 
 
 class Plug:

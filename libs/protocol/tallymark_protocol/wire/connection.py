@@ -207,6 +207,7 @@ class Connection:
         "_limits",
         "_needed",
         "_sendable",
+        "_skipped_bytes",
         "buffer",
         "hello",
         "output",
@@ -226,6 +227,7 @@ class Connection:
         self.strange = b""
         self.buffer = bytearray()
         self._needed = HEADER_BYTES  # size of _buffer at which its frame may be complete
+        self._skipped_bytes = 0  # of a skipped frame, that have yet to arrive
         self.output: list[bytes] = []
         self._limits = _HANDSHAKE_LIMITS
         self._actions = _ACTIONS[role, State.START]
@@ -267,6 +269,8 @@ class Connection:
             raise RemoteProtocolError("the peer broke the protocol before, and the connection is closed")
         if self.buffer:
             data = self._with_rest(data)
+        elif self._skipped_bytes:
+            data, self._skipped_bytes = data[self._skipped_bytes :], max(self._skipped_bytes - len(data), 0)
         frames: list[Frame] = []
         append = frames.append
         unpack = HEADER.unpack_from
@@ -310,6 +314,18 @@ class Connection:
             self._needed = HEADER_BYTES
             self.buffer += memoryview(data)[position:]
         return frames
+
+    def incomplete_request(self) -> Frame | None:
+        """Return the request whose body is arriving, without its body; None if there is none."""
+        if len(self.buffer) < HEADER_BYTES:
+            return None
+        _, kind, flags, _, request_id, timeout_ms = HEADER.unpack_from(self.buffer)
+        return Frame(kind, flags, request_id, timeout_ms, b"") if kind in _REQUESTS and request_id else None
+
+    def skip_request(self) -> None:
+        """Discard the body of the `incomplete_request`, also the part that has yet to arrive."""
+        self._skipped_bytes = self._needed - len(self.buffer)
+        self.buffer = bytearray()
 
     def _with_rest(self, data: bytes) -> bytes:
         """Return `data` behind the beginning of the incomplete frame; nothing while that is still incomplete."""

@@ -65,6 +65,8 @@ from tallymark_protocol.rules.access import (
 from tallymark_protocol.values.identifiers import TAG_STR
 from tallymark_protocol.values.keys import TOKEN_PREFIX, TokenClaims, claims_of, digest_of
 from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.admission.callers import ANONYMOUS_CALLERS, NODES, OPEN_CALLERS, CallerId, CallerKind
+from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
@@ -288,6 +290,23 @@ class Access:
             return Caller(digest=claims.issuer, claims=claims)
         return Caller(digest=digest_of(credential))
 
+    def caller_id(self, caller: Caller | None) -> CallerId:
+        """Return for whom a caller's use of the server counts. None stands for a client that hasn't spoken yet.
+
+        Anybody can invent keys, so a key that isn't valid makes no caller of its own.
+        """
+        is_required = self.catalog.is_required
+        if caller is not None:
+            if caller.is_node or (self._only_nodes and not is_required):
+                return NODES
+            digest, claims = caller.digest, caller.claims
+            if not self._only_nodes and (digest in self.catalog.by_digest or _is_among(digest, self._admins)):
+                if claims is None:
+                    return CallerId(CallerKind.KEY, digest)
+                if self._clock.now_ns() < claims.expires_ns:
+                    return CallerId(CallerKind.TOKEN, claims.account_id)
+        return ANONYMOUS_CALLERS if is_required else OPEN_CALLERS
+
     def is_open_to(self, caller: Caller | None) -> bool:
         """Return whether a caller may do everything: a node, or anybody without a key while the cluster serves everybody."""
         return caller is _NODE or ((caller is ANYBODY or caller is None) and not self.catalog.is_required)
@@ -356,6 +375,14 @@ class Access:
         if not self.is_open_to(caller):
             check_call(self.grants(caller), call)
 
+    def check_frame_type(self, caller: Caller | None, kind: int) -> None:
+        """Refuse a request that its caller may not make, whatever its body says. Raises as `grants` does."""
+        grants = self.grants(caller)
+        if kind != FrameType.CALL and grants.is_customer:
+            raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+        if kind in {FrameType.INGEST, FrameType.TAKE}:
+            check_right(grants, Right.INGEST, Right.CREDIT, Right.MANAGE)
+
     def check_frame(self, caller: Caller | None, frame: Frame) -> None:
         """Refuse events that their sender may not store. Raises as `grants` does."""
         check_events(self.grants(caller), frame.type, frame.body)
@@ -397,6 +424,11 @@ class Guard(NamedTuple):
 
     access: Access | None = None  # decides who may make which request; None: everybody may make all
     context: ssl.SSLContext | None = None  # encrypts the connections; None: they aren't
+    admission: Admission | None = None  # of the process; None: the server has its own
+
+    def stranger(self) -> CallerId:
+        """Return for whom a new connection counts."""
+        return OPEN_CALLERS if self.access is None else self.access.caller_id(None)
 
 
 OPEN: Final = Guard()

@@ -1,7 +1,7 @@
 """The HTTP endpoint for monitoring: `/metrics`, `/healthz`, `/readyz`.
 
 This module owns the sockets; `telemetry` and `readiness` produce the responses. Requests are parsed by h11, a strict sans-I/O
-HTTP/1.1 library. Everything is limited: the number of connections, one request per connection of a few kilobytes without a
+HTTP/1.1 library. Everything is limited: connections by `admission`, as those of an anonymous caller, one request per connection of a few kilobytes without a
 body, and one deadline for reading, responding and closing. A malformed or slow client therefore costs no more than one small
 object for a few seconds.
 
@@ -23,13 +23,14 @@ from typing import Final, cast
 
 import h11
 
-from tallymark_framing.addresses import join_address, split_address
+from tallymark_runtime.admission.callers import TELEMETRY_CALLERS
+from tallymark_runtime.admission.connections import Admission, AdmittedConnection
+from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.monitoring.readiness import Readiness
 from tallymark_runtime.monitoring.telemetry import CONTENT_TYPE, Telemetry
 
 _log = logging.getLogger(__name__)
 
-CONNECTIONS_MAX: Final = 64
 REQUEST_BYTES_MAX: Final = 8 * 1024
 # Of data behind the request, which is read so that closing doesn't reset the connection.
 DISCARDED_BYTES_MAX: Final = 256 * 1024
@@ -53,7 +54,7 @@ class Endpoint:
         telemetry: answers /metrics.
         readiness: answers the other two.
         deadline_s: of a connection.
-        connections_max: further connections are cut at once.
+        admission: of the process; None: the endpoint has its own.
 
     Attributes:
         address: "host:port" it listens on.
@@ -66,15 +67,15 @@ class Endpoint:
         readiness: Readiness,
         *,
         deadline_s: float = DEADLINE_S,
-        connections_max: int = CONNECTIONS_MAX,
+        admission: Admission | None = None,
     ) -> None:
         self.address = ""
         self.connections: set[_Connection] = set()
         self.deadline_s = deadline_s
-        self.connections_max = connections_max
+        self._admission = admission or Admission()
         self._telemetry = telemetry
         self._readiness = readiness
-        self._server: asyncio.Server | None = None
+        self._listener: Listener | None = None
 
     async def start(self, address: str, context: ssl.SSLContext | None = None) -> str:
         """Listen on "host:port" (port 0 takes a free one), encrypted by `context`; return it with the real port.
@@ -82,22 +83,20 @@ class Endpoint:
         Raises:
             OSError: the endpoint can't listen on the address.
         """
-        host, port = split_address(address)
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(
-            lambda: _Connection(self, loop), host, port, backlog=128, ssl=context
+        self._listener = Listener(
+            self._admission, lambda: _Connection(self, loop), context, lambda: TELEMETRY_CALLERS
         )
-        self.address = join_address(host, self._server.sockets[0].getsockname()[1])
+        self.address = await self._listener.start(address)
         return self.address
 
     async def close(self) -> None:
         """Stop listening and cut the open connections."""
-        if self._server is None:
-            return
-        self._server.close()
+        if self._listener is not None:
+            self._listener.close()
         for connection in list(self.connections):
             connection.abort()
-        await self._server.wait_closed()
+        await asyncio.sleep(0)  # transports close their sockets in the loop's next iteration
 
     def answer(self, path: bytes) -> tuple[int, str, bytes]:
         """Return the answer to a GET of `path`: status, content type, body."""
@@ -126,24 +125,23 @@ def _health(problems: list[str], good: str) -> tuple[int, str, bytes]:
 class _Connection(asyncio.Protocol):
     """One connection: one request, one answer, the end."""
 
+    is_working = False  # a probe or a scrape that is cut comes again
+
     def __init__(self, endpoint: Endpoint, loop: asyncio.AbstractEventLoop) -> None:
         self._endpoint = endpoint
         self._loop = loop
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
-        self._transport: asyncio.Transport | None = None
+        self._transport: AdmittedConnection | None = None
         self._deadline: asyncio.TimerHandle | None = None
+        self._answering: asyncio.Task[None] | None = None
         self._received = 0
         self._answered = False
+        self._has_eof = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Asyncio: connected."""
-        self._transport = transport = cast(
-            "asyncio.Transport", transport
-        )  # uvloop's transports are no subclass
+        self._transport = cast("AdmittedConnection", transport)
         endpoint = self._endpoint
-        if len(endpoint.connections) >= endpoint.connections_max:
-            transport.abort()
-            return
         endpoint.connections.add(self)
         self._deadline = self._loop.call_later(endpoint.deadline_s, self.abort)
 
@@ -152,11 +150,13 @@ class _Connection(asyncio.Protocol):
         self._endpoint.connections.discard(self)
         if self._deadline is not None:
             self._deadline.cancel()
+        if self._answering is not None:
+            self._answering.cancel()
 
     def data_received(self, data: bytes) -> None:
         """Asyncio: bytes came."""
         self._received += len(data)
-        if self._answered:
+        if self._answered or self._answering is not None:
             if self._received > DISCARDED_BYTES_MAX:
                 self.abort()
             return
@@ -172,10 +172,17 @@ class _Connection(asyncio.Protocol):
             return
         if isinstance(event, h11.Request):
             self._on_request(event)
+        assert self._transport is not None, "bytes came"
+        self._transport.count_buffers(self._received)
 
     def eof_received(self) -> bool:
         """Asyncio: the other side sends no more, and may still read its answer. The transport closes after that."""
-        return False
+        self._has_eof = True
+        return self._answering is not None and not self._answered
+
+    def evict(self, reason: str) -> None:  # noqa: ARG002
+        """Cut the connection, to make room for others."""
+        self.abort()
 
     def abort(self) -> None:
         """Cut the connection."""
@@ -187,7 +194,14 @@ class _Connection(asyncio.Protocol):
             self._answer(405, _TEXT, b"only GET and HEAD are answered\n")
             return
         path = request.target.partition(b"?")[0]
-        self._answer(*self._endpoint.answer(path), with_body=request.method == b"GET")
+        assert self._transport is not None, "a request has a connection"
+        self._transport.is_new = path != b"/metrics"  # probes come before scrapes, which take longer
+        self._answering = self._transport.create_task(
+            self._answer_get(path, with_body=request.method == b"GET")
+        )
+
+    async def _answer_get(self, path: bytes, *, with_body: bool) -> None:
+        self._answer(*self._endpoint.answer(path), with_body=with_body)
 
     def _answer(self, status: int, content_type: str, body: bytes, *, with_body: bool = True) -> None:
         """Send the only answer, then the end of the stream. The other side closes the connection, or the deadline does."""
@@ -207,7 +221,7 @@ class _Connection(asyncio.Protocol):
         self._transport.write(head + body if with_body else head)
         # Not close(): with bytes of the request still unread that would reset the connection, and the answer might
         # be lost with it.
-        if self._transport.can_write_eof():
+        if self._transport.can_write_eof() and not self._has_eof:
             self._transport.write_eof()
         else:
             self._transport.close()

@@ -6,6 +6,8 @@ closes.
 
 This server is not on the data path. A role is SERVING while it is ready for requests. It is NOT_SERVING before that and as soon
 as shutdown begins, so load balancers stop routing to it before it exits.
+
+Its connections count as those of an anonymous caller, whatever key their calls show: the little that administration needs fits.
 """
 
 from __future__ import annotations
@@ -14,17 +16,20 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from grpclib.const import Handler, Status
 from grpclib.events import RecvRequest
 from grpclib.events import listen as grpc_listen
 from grpclib.exceptions import GRPCError
 from grpclib.protocol import H2Protocol
+from grpclib.server import Handler as CallHandler
 from grpclib.server import Server
 
-from tallymark_framing.addresses import join_address, split_address
 from tallymark_protocol.errors import TallymarkError
+from tallymark_runtime.admission.callers import GRPC_CALLERS
+from tallymark_runtime.admission.connections import Admission, AdmittedConnection
+from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.generated.grpc.health.v1 import (
     HealthBase,
     HealthCheckRequest,
@@ -35,7 +40,7 @@ from tallymark_runtime.generated.grpc.health.v1 import (
 WHOLE: Final = ""  # the service that stands for the process
 
 _HEALTH_METHODS: Final = "/grpc.health.v1.Health/"
-_WATCHERS_MAX: Final = 256
+_STREAM_BYTES: Final = 64 * 1024  # what a call costs beside its messages: its headers may be that large
 _CLOSE_S: Final = 5.0  # for calls under way to end, when the server closes
 
 
@@ -97,8 +102,6 @@ class Health(HealthBase):
 
     async def watch(self, message: HealthCheckRequest) -> AsyncIterator[HealthCheckResponse]:
         """Send whether a service can be used now, and each change."""
-        if self._watchers >= _WATCHERS_MAX:
-            raise GRPCError(Status.RESOURCE_EXHAUSTED, f"more than {_WATCHERS_MAX} watchers are connected")
         self._watchers += 1
         try:
             told: HealthCheckResponseServingStatus | None = None
@@ -125,36 +128,58 @@ def _refusal(error: TallymarkError) -> Callable[[Any], Coroutine[Any, Any, None]
     return refuse
 
 
-class _TrackingServer(Server):
-    """A grpclib server that knows its port and can close its connections."""
+class _Connection(H2Protocol):
+    """A connection of grpclib that counts its buffers: grpclib itself reads messages of any size."""
+
+    is_working = False  # a client whose call is cut repeats it
+    _admitted: AdmittedConnection
+
+    def __init__(self, plain: H2Protocol, connections: set[_Connection]) -> None:
+        super().__init__(plain.handler, plain.config, plain.h2_config)
+        self._connections = connections
+        self._head_bytes = 0  # received since the last call began, so they may be unfinished headers
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._admitted = cast("AdmittedConnection", transport)
+        self._connections.add(self)
+        super().connection_made(transport)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._connections.discard(self)
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        started = self.connection.streams_started
+        self._admitted.is_new = False
+        super().data_received(data)
+        self._head_bytes = len(data) + (self._head_bytes if self.connection.streams_started == started else 0)
+        calls = sum(_STREAM_BYTES + stream.data_received for stream in self.processor.streams.values())
+        self._admitted.count_buffers(self._head_bytes + calls)
+
+    def evict(self, reason: str) -> None:  # noqa: ARG002
+        """Cut the connection, to make room for others."""
+        self._admitted.abort()
+
+
+class _Server(Server):
+    """A grpclib server whose connections a `Listener` accepts."""
 
     def __init__(self, handlers: Sequence[Service]) -> None:
         super().__init__(handlers)
-        self._protocols: list[H2Protocol] = []
+        self._connections: set[_Connection] = set()
 
-    def _protocol_factory(self) -> H2Protocol:
-        protocol = super()._protocol_factory()
-        self._protocols = [other for other in self._protocols if not _is_gone(other)]
-        self._protocols.append(protocol)
-        return protocol
+    def new_protocol(self) -> H2Protocol:
+        """Return the protocol for a new connection."""
+        return _Connection(self._protocol_factory(), self._connections)
 
-    @property
-    def port(self) -> int:
-        """The port that the server listens on."""
-        assert self._server is not None, "started"
-        sockets = getattr(self._server, "sockets")  # noqa: B009 - the base class has no sockets
-        return int(sockets[0].getsockname()[1])
-
-    def hang_up(self) -> None:
-        """Close all connections."""
-        for protocol in self._protocols:
-            if hasattr(protocol, "connection"):  # the connection was made
-                protocol.connection.close()
-        self._protocols = []
-
-
-def _is_gone(protocol: H2Protocol) -> bool:
-    return hasattr(protocol, "connection") and protocol.connection.is_closing()
+    async def hang_up(self) -> None:
+        """Close all connections, and wait until their calls have ended."""
+        connections = list(self._connections)
+        for one in connections:
+            one.processor.close("the server stops")
+        await asyncio.sleep(0)  # transports close their sockets in the loop's next iteration
+        for one in connections:
+            await cast("CallHandler", one.handler).wait_closed()
 
 
 class HealthServer:
@@ -166,6 +191,7 @@ class HealthServer:
         handlers: generated services to offer beside health.
         context: encrypts the connections; None: they aren't.
         allows: raises NotAllowedError for a call, other than for health, with this `authorization`.
+        admission: of the process; None: the server has its own.
     """
 
     def __init__(
@@ -176,11 +202,14 @@ class HealthServer:
         handlers: Sequence[Service] = (),
         context: ssl.SSLContext | None = None,
         allows: Callable[[str], None] = lambda _: None,
+        admission: Admission | None = None,
     ) -> None:
         self._listen = listen
         self._health = Health(services)
-        self._server = _TrackingServer([self._health, *handlers])
-        self._context = context
+        self._server = _Server([self._health, *handlers])
+        self._listener = Listener(
+            admission or Admission(), self._server.new_protocol, context, lambda: GRPC_CALLERS
+        )
         self._allows = allows
         grpc_listen(self._server, RecvRequest, self._on_request)
 
@@ -195,9 +224,7 @@ class HealthServer:
             OSError: the server can't listen on the address.
             ValueError: the text is no address.
         """
-        host, port = split_address(self._listen)
-        await self._server.start(host, port, ssl=self._context)
-        return join_address(host, self._server.port)
+        return await self._listener.start(self._listen)
 
     async def _on_request(self, event: RecvRequest) -> None:
         """Refuse a caller without the right."""
@@ -213,8 +240,7 @@ class HealthServer:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_S):
                 await self._health.end()
-        self._server.close()
-        self._server.hang_up()
+        self._listener.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_S):
-                await self._server.wait_closed()
+                await self._server.hang_up()

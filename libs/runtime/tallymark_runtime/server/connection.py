@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -28,6 +29,8 @@ from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_protocol.wire.codec import decode_call, encode
 from tallymark_protocol.wire.connection import Connection, Role, State
 from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.admission.callers import NODES, OPEN_CALLERS, CallerId, CallerKind
+from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, Server
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherConnection, OtherFactory
 
@@ -44,6 +47,8 @@ _ERROR: Final = int(FrameType.ERROR)
 _PONG: Final = int(FrameType.PONG)
 _REPLICATE: Final = int(FrameType.REPLICATE)
 _COPY_BYTES: Final = 16 * 1024  # bodies up to this size are joined with their header at once
+_UNCHECKED_BYTES: Final = 64 * 1024  # of an incomplete request, beyond which its caller's rights are checked
+_CALLER_WRITE_BUFFER_BYTES: Final = 64 * 1024  # unread responses of keys and tokens are counted from here on
 _ROLE_NAMES: Final = {
     "ingest": "gateway",
     "store": "store",
@@ -82,6 +87,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
 
     Attributes:
         caller: who the client is, for a server that looks at that.
+        caller_id: for whom the connection's requests count.
     """
 
     def __init__(self, server: NativeServer, connection_id: int, loop: asyncio.AbstractEventLoop) -> None:
@@ -92,6 +98,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         self.in_flight = 0
         self._server: NativeServer = server
         self.caller: Caller | None = None
+        self.caller_id = OPEN_CALLERS
         self._calls: set[asyncio.Task[None]] = set()
         self._started = loop.time()
         self._watched = False  # whether the server waits until everything is answered
@@ -187,18 +194,32 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         super().connection_lost(exc)
         for task in self._calls:
             task.cancel()
-        self._server.partial_bytes -= self._partial_bytes
-        self._partial_bytes = 0
         self._server.on_lost(self)
 
     def on_partial(self, size: int) -> None:
-        """Count the bytes of incomplete frames, of which all connections may have so many together."""
+        """Count the bytes of an incomplete frame, unless its caller has no right to send it."""
         if self._transport is not None:
-            server = self._server
-            server.partial_bytes += size - self._partial_bytes
-            self._partial_bytes = size
-            if size and server.partial_bytes > server.limits.partial_bytes_max:
-                self._refuse(to_wire(BackpressureError("the server has too many incomplete requests")))
+            self._partial_bytes = 0 if size > _UNCHECKED_BYTES and self._skip_if_forbidden() else size
+            self.count_buffers(self._partial_bytes)
+
+    def _skip_if_forbidden(self) -> bool:
+        """Refuse the incomplete request if no body could make it allowed; return whether it is refused."""
+        access, request = self._server.access, self.connection.incomplete_request()
+        if access is None or request is None:
+            return False
+        try:
+            access.check_frame_type(self.caller, request.type)
+        except TallymarkError as error:
+            self.connection.skip_request()
+            self.in_flight += 1
+            self.respond_error(request.request_id, error)
+            return True
+        return False
+
+    def evict(self, reason: str) -> None:
+        """Tell the client why the connection ends. It may connect again."""
+        self._refuse(to_wire(BackpressureError(reason)))
+        self.abort_transport()
 
     # ------------------------------------------------------------ frames
 
@@ -262,8 +283,9 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         """Let a connection of another protocol take this one's place, with what the client has sent so far."""
         transport, self._transport = self._transport, None
         assert transport is not None, "bytes came"
-        self._server.partial_bytes -= self._partial_bytes
-        self._partial_bytes = 0
+        self.count_buffers(0)
+        if self._admitted is not None:
+            self._admitted.is_new = False  # other protocols show no key
         self._server.replace(other)
         transport.set_protocol(other)
         other.connection_made(transport)
@@ -280,11 +302,25 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         access, hello = self._server.access, self.connection.hello
         if access is not None and hello is not None:
             self.caller = access.identify(hello.credential, has_certificate=self._has_certificate())
+            self._identify(access)
+            if not self.is_connected:
+                return  # its caller has too many connections
         self.write(self.connection.accept(self._server.make_welcome()))
         if not self.connection.is_open:
             self.close_transport()
         elif self._server.is_paused:
             self.hold(PauseReason.SERVER)
+
+    def _identify(self, access: Access) -> None:
+        """Count the connection for its caller. That changes when a key is revoked, or when keys become required."""
+        self.caller_id = access.caller_id(self.caller)
+        if self._admitted is not None:
+            self._admitted.is_new = False
+            if self.caller_id.kind >= CallerKind.KEY:
+                self._admitted.set_write_buffer_limits(
+                    min(self._write_buffer_high_bytes, _CALLER_WRITE_BUFFER_BYTES)
+                )
+            self._admitted.identify(self.caller_id)
 
     def _has_certificate(self) -> bool:
         """Return whether the client has proved itself by a certificate of the cluster's authority."""
@@ -318,7 +354,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self._call_failed(request_id, error)
         else:
             if not taken:
-                self.run_call(request_id, call, deadline)
+                self.run_call(request_id, call, deadline, len(frame.body))
 
     def answer_now(self, call: Call) -> Message | None:
         """Answer a call of another role of this process that waits for nothing; None: the call has to be sent.
@@ -343,24 +379,31 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         take(request)
         return True
 
-    def run_call(self, request_id: int, call: Call, deadline: float) -> None:
-        """Have the handler's `on_call` answer a call, in a task; refuse the call if too many are under way."""
-        server = self._server
-        bounds = server.limits
+    def run_call(self, request_id: int, call: Call, deadline: float, size: int = 0) -> None:
+        """Have the handler's `on_call` answer a call of `size` bytes, in a task; refuse the call if too many are under way."""
+        bounds, caller = self._server.limits, self.caller_id
         if self._transport is None:
             self.respond_error(request_id, UnavailableError("the caller is gone"))  # only counts the answer
             return
-        if len(self._calls) >= bounds.calls_per_connection_max or server.calls >= bounds.calls_max:
+        is_node = caller is NODES
+        if len(self._calls) >= (bounds.node_calls_max if is_node else bounds.calls_per_connection_max):
             self.respond_error(request_id, BackpressureError("too many calls are in flight"))
             return
-        server.calls += 1
-        task = self._loop.create_task(self._run_call(request_id, call, deadline))
+        if not is_node:
+            try:
+                self._server.calls.take(caller, size)
+            except BackpressureError as error:
+                self.respond_error(request_id, error)
+                return
+        task = (self._admitted or self._loop).create_task(self._run_call(request_id, call, deadline))
         self._calls.add(task)
-        task.add_done_callback(self._call_done)
+        task.add_done_callback(
+            self._calls.discard if is_node else functools.partial(self._call_done, caller, size)
+        )
 
-    def _call_done(self, task: asyncio.Task[None]) -> None:
+    def _call_done(self, caller: CallerId, size: int, task: asyncio.Task[None]) -> None:
         self._calls.discard(task)
-        self._server.calls -= 1
+        self._server.calls.release(caller, size)
 
     def _call_failed(self, request_id: int, error: Exception) -> None:
         if to_wire(error).code == ErrorCode.INTERNAL:
@@ -400,6 +443,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             if now - self._started > bounds.handshake_timeout_s:
                 self._refuse(WireError(int(ErrorCode.TIMEOUT), True, "no HELLO arrived in time"))
             return
+        if self._server.access is not None and self.is_greeted:
+            self._identify(self._server.access)
         if self._held:
             # The silence of a connection that isn't read means nothing, unless the client reads nothing either.
             if self._held == PauseReason.WRITE and now - self.last_received > bounds.idle_timeout_s:
@@ -462,12 +507,12 @@ class NativeServer(Server, Protocol):
     handler: FrameHandler
     others: dict[bytes, OtherFactory]  # factories for connections of other protocols, by their first bytes
     access: Access | None
-    calls: int  # in progress, on all connections
+    calls: Quota  # in progress, of all callers but nodes
     is_closing: bool
     make_welcome: Callable[[], Welcome]
 
     def on_connected(self, connection: ServerConnection) -> None:
-        """Count a new connection, or refuse it."""
+        """Know a new connection."""
 
     def replace(self, connection: ServedEndpoint) -> None:
         """Replace the native connection that has the same id."""

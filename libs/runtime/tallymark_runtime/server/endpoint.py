@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import logging
 from typing import Any, Protocol
@@ -9,6 +10,7 @@ from typing import Any, Protocol
 import msgspec
 
 from tallymark_framing.endpoint import Endpoint
+from tallymark_runtime.admission.connections import AdmittedConnection
 
 _log = logging.getLogger(__name__)
 
@@ -33,6 +35,27 @@ class ServedEndpoint(Endpoint):
     in_flight: int = 0
     _server: Server
     _held: int = 0  # reasons not to read, of PauseReason
+    _admitted: AdmittedConnection | None = None  # None for a connection within this process
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Asyncio: a client connected."""
+        super().connection_made(transport)
+        if isinstance(transport, AdmittedConnection):
+            self._admitted = transport
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the client waits for the server."""
+        return self.in_flight > 0 and not self._held & PauseReason.WRITE
+
+    def evict(self, reason: str) -> None:  # noqa: ARG002
+        """End the connection, to make room for others."""
+        self.abort_transport()
+
+    def count_buffers(self, input_bytes: int | None = None) -> None:
+        """Count the bytes of unfinished requests, and unread responses. That may evict this connection."""
+        if self._admitted is not None:
+            self._admitted.count_buffers(input_bytes)
 
     @property
     def is_connected(self) -> bool:
@@ -80,7 +103,7 @@ class ServedEndpoint(Endpoint):
         if self.unwritten_bytes > self._server.limits.write_buffer_max_bytes:
             self.cut()
         else:
-            self._server.check_unread()
+            self.count_buffers()
 
     def cut(self) -> None:
         """End the connection, whose client doesn't read its answers."""
@@ -108,20 +131,19 @@ class ServedEndpoint(Endpoint):
 class ServerLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of one server."""
 
-    connections_max: int = 4_096
-    calls_per_connection_max: int = 256  # under way
-    calls_max: int = 4_096  # under way, of all connections
+    calls_per_connection_max: int = (
+        256  # under way; a node, which calls for many callers, may have `node_calls_max`
+    )
+    node_calls_max: int = 16_384
+    calls_max: int = 4_096  # under way, of all callers but nodes; see `admission.quotas`
+    call_bytes_max: int = 64 * 1024 * 1024  # of these calls
     call_timeout_s: float = 120.0  # for calls without a timeout, and the longest for others
     handshake_timeout_s: float = 10.0  # from the connection's start to its HELLO
     frame_timeout_s: float = 60.0  # without a byte, while a frame is incomplete
     idle_timeout_s: float = 900.0  # without a byte, while nothing is under way
-    partial_bytes_max: int = 512 * 1024 * 1024  # of incomplete frames, of all connections
     sweep_interval_s: float = 5.0  # how often the server looks for silent connections
     write_buffer_high_bytes: int = 1024 * 1024  # unread answers from which on a connection is not read
     write_buffer_max_bytes: int = 128 * 1024 * 1024  # unread answers at which a connection is cut
-    unread_bytes_max: int = (
-        256 * 1024 * 1024
-    )  # unread answers of all connections at which the slowest reader is cut
     linger_s: float = 0.5  # at a stop, how long clients have to close by themselves
 
 
@@ -129,7 +151,6 @@ class Server(Protocol):
     """What a connection of any protocol needs from the server that accepted it."""
 
     limits: ServerLimits
-    partial_bytes: int  # size of the incomplete requests of all connections
     is_paused: bool
 
     def on_answered(self) -> None:
@@ -137,6 +158,3 @@ class Server(Protocol):
 
     def on_lost(self, connection: ServedEndpoint) -> None:
         """Forget a closed connection."""
-
-    def check_unread(self) -> None:
-        """Close the slowest connection if too many responses are waiting to be read."""

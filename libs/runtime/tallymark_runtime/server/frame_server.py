@@ -5,13 +5,12 @@ It receives INGEST and APPEND frames synchronously, with all frames from one rea
 runs as a task; the server limits these tasks, times them out and sends their responses. Handlers respond with
 `ServerConnection.respond`, and all responses of one event loop iteration go out in one write.
 
-The limits (`ServerLimits`), and what happens at each:
+The limits, and what happens at each:
 
-- connections: an additional connection is refused with OVERLOADED;
-- calls in flight, per connection and in total: an additional call fails with OVERLOADED;
-- INGEST and APPEND requests: the handler limits them, and pauses one connection or the whole server;
+- connections, incomplete frames and unread responses: `admission` evicts a connection, with OVERLOADED;
+- calls in flight, per connection, per caller and in total: an additional call fails with OVERLOADED;
+- INGEST and APPEND requests: the handler limits them, and pauses one connection, one caller or the whole server;
 - responses that a client doesn't read: reading pauses while they accumulate, and the connection is closed above a limit;
-- incomplete frames, across all connections: the connection that exceeds the limit is refused with OVERLOADED;
 - idle time: limited during the handshake, within a frame, and between requests.
 
 The client side is `network.peer.PeerClient`.
@@ -25,13 +24,14 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from tallymark_framing import local_connections
-from tallymark_framing.addresses import join_address, split_address
-from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
+from tallymark_protocol.errors import ErrorCode, UnavailableError, WireError
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_protocol.wire.codec import encode
 from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.admission.connections import Admission
+from tallymark_runtime.admission.listener import Listener
+from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import OPEN, Guard
-from tallymark_runtime.network.listeners import BACKLOG, is_inherited, listen
 from tallymark_runtime.server.connection import FrameHandler, ServerConnection, call_deadline
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, ServerLimits
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherFactory
@@ -105,8 +105,8 @@ class FrameServer:
 
     Attributes:
         addresses: "host:port" of every listening socket, once started.
-        calls: CALLs under way.
-        partial_bytes: size of the incomplete frames of all connections.
+        admission: counts the connections.
+        calls: the CALLs under way, of all callers but nodes.
         is_closing: whether `close` has been called.
     """
 
@@ -125,16 +125,16 @@ class FrameServer:
             "protocols differ in their first bytes"
         )
         self.access = guard.access
-        self._context = guard.context
+        self.admission = guard.admission or Admission()
+        self._guard = guard
         self.limits = limits
         self.addresses: list[str] = []
-        self.calls = 0
-        self.partial_bytes = 0
+        self.calls = Quota("calls in flight", count_max=limits.calls_max, size_max=limits.call_bytes_max)
         self.is_closing = False
         self.make_welcome = welcome
         self._connections: dict[int, ServedEndpoint] = {}
         self._ids = itertools.count(1)
-        self._servers: list[asyncio.Server] = []
+        self._listeners: list[Listener] = []
         self.is_paused = False  # whether connections are not read after their handshake
         self._sweeper: asyncio.TimerHandle | None = None
         self._changed: asyncio.Event = asyncio.Event()  # set while closing, when a connection answers or goes
@@ -162,14 +162,9 @@ class FrameServer:
         def accept() -> ServerConnection:
             return ServerConnection(self, next(self._ids), loop)
 
-        if is_inherited(address):
-            listening, bound = await listen(address)
-            server = await loop.create_server(accept, sock=listening, backlog=BACKLOG, ssl=self._context)
-        else:  # on every address of the host's name
-            host, port = split_address(address)
-            server = await loop.create_server(accept, host, port, backlog=BACKLOG, ssl=self._context)
-            bound = join_address(host, server.sockets[0].getsockname()[1])
-        self._servers.append(server)
+        listener = Listener(self.admission, accept, self._guard.context, self._guard.stranger)
+        bound = await listener.start(address)
+        self._listeners.append(listener)
         self.addresses.append(bound)
         local_connections.offer(loop, bound, accept)
         if self._sweeper is None:
@@ -197,8 +192,8 @@ class FrameServer:
         self.is_closing = True
         if self._sweeper is not None:
             self._sweeper.cancel()
-        for server, address in zip(self._servers, self.addresses, strict=True):
-            server.close()
+        for listener, address in zip(self._listeners, self.addresses, strict=True):
+            listener.close()
             local_connections.withdraw(asyncio.get_running_loop(), address)
         for connection in self.connections:
             connection.go_away()
@@ -213,8 +208,6 @@ class FrameServer:
         for connection in self.connections:
             connection.abort_transport()
         await self._wait_until(lambda: not self._connections, self.limits.linger_s)
-        for server in self._servers:
-            await server.wait_closed()
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         try:
@@ -228,13 +221,8 @@ class FrameServer:
     # ------------------------------------------------------------ for connections
 
     def on_connected(self, connection: ServerConnection) -> None:
-        """Count a new connection, or refuse it."""
-        full = len(self._connections) >= self.limits.connections_max
+        """Know a new connection."""
         self._connections[connection.id] = connection
-        if full:
-            error = BackpressureError("the server has too many connections")
-            connection.write(connection.connection.refuse(to_wire(error)))
-            connection.close_transport()
 
     def replace(self, connection: ServedEndpoint) -> None:
         """Let a connection of another protocol take the place of the native one with its id."""
@@ -247,12 +235,6 @@ class FrameServer:
         if isinstance(connection, ServerConnection) and connection.is_greeted:
             self.handler.on_disconnect(connection)
 
-    def check_unread(self) -> None:
-        """Cut the connection with the most unread answers, if all connections together have too many."""
-        unread = {connection.id: connection.unwritten_bytes for connection in self._connections.values()}
-        if sum(unread.values()) > self.limits.unread_bytes_max:
-            self._connections[max(unread, key=unread.__getitem__)].cut()
-
     def on_answered(self) -> None:
         """Take notice that a connection's requests are all answered, while the server closes."""
         self._changed.set()
@@ -261,5 +243,6 @@ class FrameServer:
         assert self._loop is not None
         now = self._loop.time()
         for connection in self.connections:
+            connection.count_buffers()
             connection.sweep(now)
         self._sweeper = self._loop.call_later(self.limits.sweep_interval_s, self._sweep)

@@ -9,13 +9,10 @@ responses and idle time, as well as pauses and graceful shutdown.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import Final
 
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, Server
-
-_log = logging.getLogger(__name__)
 
 FIRST_BYTES: Final = 4  # by which protocols are told apart
 
@@ -46,17 +43,10 @@ class OtherConnection(ServedEndpoint):
         """Take notice that the connection is gone."""
 
     def count_buffered(self, size: int) -> None:
-        """Count the received bytes that are not taken as requests yet. Cut the connection if the server has too many."""
-        if size == self._buffered_bytes or self._transport is None:
-            return
-        server = self._server
-        server.partial_bytes += size - self._buffered_bytes
-        self._buffered_bytes = size
-        if size and server.partial_bytes > server.limits.partial_bytes_max:
-            _log.warning(
-                "closed a connection: too many requests are incomplete", extra={"peer": self.peer_name()}
-            )
-            self.abort_transport()
+        """Count the received bytes that are not taken as requests yet. That may evict the connection."""
+        if size != self._buffered_bytes and self._transport is not None:
+            self._buffered_bytes = size
+            self.count_buffers(size)
 
     def count_answered(self) -> None:
         """Count a request as answered."""
@@ -82,7 +72,6 @@ class OtherConnection(ServedEndpoint):
     def connection_lost(self, exc: Exception | None) -> None:
         """Asyncio: the connection is gone."""
         super().connection_lost(exc)
-        self._server.partial_bytes -= self._buffered_bytes
         self._buffered_bytes = 0
         self._server.on_lost(self)
         self.on_gone()

@@ -52,6 +52,12 @@ def tune() -> None:
     tune_memory()
 
 
+def open_files_max() -> int:
+    """Return how many files the process may have open, sockets included."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+
+
 def tune_memory() -> None:
     """Apply the settings of the garbage collector and of `malloc`; a C library without `mallopt` keeps its own."""
     gc.set_threshold(*GC_THRESHOLDS)

@@ -13,9 +13,12 @@ from tallymark_alerts.webhooks.retry_schedule import Schedule
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.process import open_files_max
 
 CONNECTIONS_MAX = 8  # to an endpoint
-ATTEMPTS_IN_ALL = 2_048  # of all endpoints of an instance: each is a socket
+ATTEMPTS_IN_ALL = (
+    2_048  # of all endpoints of an instance: each is a socket, so at most a quarter of the open files
+)
 SAVE_INTERVAL_S = 1.0  # between two writes of an endpoint's progress, at least
 SAVES_PER_S = 50  # of all endpoints of an instance, about
 
@@ -55,11 +58,12 @@ class Shared:
         self.database = Database(coordinator, clock)
         self.webhooks = 0
         self.owned = 0
+        self._attempts_max = min(ATTEMPTS_IN_ALL, open_files_max() // 4)
 
     @property
     def connections(self) -> int:
         """The number of attempts that an endpoint may have at one time."""
-        return max(1, min(CONNECTIONS_MAX, ATTEMPTS_IN_ALL // max(self.owned, 1)))
+        return max(1, min(CONNECTIONS_MAX, self._attempts_max // max(self.owned, 1)))
 
     @property
     def save_interval_s(self) -> float:

@@ -1,0 +1,451 @@
+"""Limits the connections of all of a process's ports, and the bytes that they buffer, for all callers and for each caller.
+
+`AdmittedConnection` stands between a socket's transport and the protocol that serves it, as TLS does. It counts the connection for
+its caller from the moment it is accepted, and passes data on within the caller's time slice. The protocol tells it who the caller
+is, and how many bytes of unfinished requests it buffers.
+
+Over a limit, the connection that has made no progress for the longest time is evicted, and not the new connection: an idle
+connection costs its client nothing, so refusing new ones would give the server to whoever came first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Final, NamedTuple, Protocol, cast
+from weakref import WeakValueDictionary
+
+from tallymark_runtime.admission.callers import CallerId, CallerKind
+from tallymark_runtime.admission.time_slices import SLICE_S, Scheduler, SlicedCoroutine, TimeSlice, Work
+from tallymark_runtime.system.process import open_files_max, release_memory
+
+_log = logging.getLogger(__name__)
+
+_MIB: Final = 1024 * 1024
+KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
+_REQUEST_S: Final = 0.000_1  # charged for each task, for the work that other roles do for it
+_READ_BYTES_MAX: Final = 16 * 1024  # passed on at once, for tokens and anonymous callers
+_RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
+_RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
+_CANDIDATES_MAX: Final = 32  # connections that one eviction examines
+# When all callers together have too much, the caller with the highest product of use and weight loses.
+_WEIGHTS: Final = {
+    CallerKind.NODE: 0,
+    CallerKind.OPEN: 1,
+    CallerKind.KEY: 1,
+    CallerKind.TOKEN: 8,
+    CallerKind.ANONYMOUS: 8,
+}
+_NOBODY: Final = asyncio.Protocol()  # ignores what a transport reports
+_PASSED_ON: Final = (
+    "abort",
+    "can_write_eof",
+    "close",
+    "get_extra_info",
+    "get_write_buffer_size",
+    "is_closing",
+    "set_write_buffer_limits",
+    "write",
+    "write_eof",
+    "writelines",
+)
+
+
+class Limit(NamedTuple):
+    """How much of a resource all callers together may have, and one caller of each kind."""
+
+    total: int
+    key: int
+    token: int
+    anonymous: int
+
+    def of(self, kind: CallerKind) -> int:
+        """Return the limit for one caller."""
+        by_kind = {
+            CallerKind.KEY: self.key,
+            CallerKind.TOKEN: self.token,
+            CallerKind.ANONYMOUS: self.anonymous,
+        }
+        return by_kind.get(kind, self.total)
+
+
+# Every connection is anonymous until it shows a key, and an application may open a thousand before it uses any.
+CONNECTIONS: Final = Limit(total=16_384, key=12_288, token=256, anonymous=2_048)
+BUFFER_BYTES: Final = Limit(total=384 * _MIB, key=128 * _MIB, token=32 * _MIB, anonymous=32 * _MIB)
+
+
+def connection_limit(open_files: int) -> Limit:
+    """Return the limit on connections that leaves half of a process's files to its store, its peers and its webhooks."""
+    total = min(CONNECTIONS.total, open_files // 2)
+    most = total * 3 // 4
+    return Limit(total, most, min(CONNECTIONS.token, total // 8), min(CONNECTIONS.anonymous, most))
+
+
+class ServedProtocol(Protocol):
+    """What admission needs from a protocol, beside asyncio's callbacks."""
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the client waits for the server, so that the connection's silence isn't the client's fault."""
+
+    def evict(self, reason: str) -> None:
+        """Free the connection's buffers at once, and tell the client why if that is possible."""
+
+
+class _Usage(TimeSlice):
+    """What one caller uses.
+
+    Attributes:
+        connections: the caller's connections, the stalest first.
+        buffering: those of them that buffer bytes, in the same order.
+        buffer_bytes: what they buffer.
+        suspended: while the caller is suspended, its connections on which data waits; otherwise None.
+        is_limited: whether the caller is held to time slices.
+        is_identified: whether the caller is one party. Among the anonymous, a few bytes now and then are no progress:
+            otherwise they would outlast a new connection that is about to show a key.
+    """
+
+    def __init__(self, caller: CallerId, connections_max: int, buffer_bytes_max: int) -> None:
+        super().__init__(KEY_SLICE_S if caller.kind is CallerKind.KEY else SLICE_S)
+        self.caller = caller
+        self.connections_max = connections_max
+        self.buffer_bytes_max = buffer_bytes_max
+        self.connections: OrderedDict[AdmittedConnection, None] = OrderedDict()
+        self.buffering: OrderedDict[AdmittedConnection, None] = OrderedDict()
+        self.buffer_bytes = 0
+        self.suspended: dict[AdmittedConnection, None] | None = None
+        self.is_limited = caller.kind >= CallerKind.KEY
+        self.is_identified = caller.kind is not CallerKind.ANONYMOUS
+        self.read_bytes_max = _READ_BYTES_MAX if caller.kind >= CallerKind.TOKEN else None
+
+
+class Admission:
+    """The connections of one process.
+
+    Attributes:
+        connection_count: of all ports.
+        buffer_bytes: of unfinished requests and unread responses.
+        evictions: by the kind of their caller, the connections that were evicted since the start.
+        scheduler: divides the loop's time.
+    """
+
+    def __init__(self, connections: Limit | None = None, buffer_bytes: Limit = BUFFER_BYTES) -> None:
+        self.connection_limit = connections or connection_limit(open_files_max())
+        self.connection_count = 0
+        self.buffer_bytes = 0
+        self.evictions = dict.fromkeys(CallerKind, 0)
+        self.scheduler = Scheduler()
+        self._buffer_limit = buffer_bytes
+        self._peak_bytes = 0  # of `buffer_bytes`, since memory was released
+        # A caller is known while it has connections, owes time or is suspended.
+        self._usages: WeakValueDictionary[CallerId, _Usage] = WeakValueDictionary()
+        self._suspended: dict[CallerId, _Usage] = {}
+
+    def suspend(self, caller: CallerId) -> None:
+        """Read nothing more from a key or a token until `resume`."""
+        usage = self._suspended[caller] = self._usage_of(caller)
+        usage.suspended = usage.suspended or {}
+
+    def resume(self, caller: CallerId) -> None:
+        """Read from a suspended caller again."""
+        usage = self._suspended.pop(caller)
+        waiting, usage.suspended = usage.suspended or {}, None
+        for connection in waiting:
+            connection._deliver_later()
+
+    def _usage_of(self, caller: CallerId) -> _Usage:
+        usage = self._usages.get(caller)
+        if usage is None:
+            limits = self.connection_limit.of(caller.kind), self._buffer_limit.of(caller.kind)
+            usage = self._usages[caller] = _Usage(caller, *limits)
+        return usage
+
+    def _limit_connections(self, usage: _Usage) -> None:
+        """Evict a connection if a caller's new one is too much."""
+        if self.connection_count > self.connection_limit.total:
+            owner, usage = "the server", self._heaviest(lambda one: len(one.connections))
+        elif len(usage.connections) > usage.connections_max:
+            owner = "this caller"
+        else:
+            return
+        self.evictions[usage.caller.kind] += 1
+        _stalest(usage.connections)._close_for(f"{owner} has too many connections")
+
+    def _limit_buffers(self, usage: _Usage) -> None:
+        """Evict connections while a caller's buffers, or those of all callers, are too large."""
+        self._peak_bytes = max(self._peak_bytes, self.buffer_bytes)
+        while True:
+            if usage.buffer_bytes > usage.buffer_bytes_max:
+                owner, loser = "this caller", usage
+            elif self.buffer_bytes > self._buffer_limit.total:
+                owner, loser = "the server", self._heaviest(lambda one: one.buffer_bytes)
+            else:
+                return
+            self.evictions[loser.caller.kind] += 1
+            reason = f"{owner} has too many bytes in unfinished requests and unread responses"
+            least = loser.buffer_bytes // len(loser.buffering) // 2  # a much smaller request isn't the cause
+            next(one for one in loser.buffering if one._buffer_bytes >= least)._free_buffers_for(reason)
+
+    def _release_memory(self) -> None:
+        """Give the memory of large buffers back once their connections have gone: the C library would keep it."""
+        if self._peak_bytes >= max(_RELEASED_BYTES_MIN, 8 * self.buffer_bytes):
+            self._peak_bytes = 0
+            asyncio.get_running_loop().call_later(_RELEASE_DELAY_S, release_memory)
+
+    def _heaviest(self, use: Callable[[_Usage], int]) -> _Usage:
+        users: Iterable[_Usage] = filter(use, self._usages.values())
+        return max(users, key=lambda usage: use(usage) * _WEIGHTS[usage.caller.kind])
+
+
+def _stalest(connections: OrderedDict[AdmittedConnection, None]) -> AdmittedConnection:
+    """Return the first connection that doesn't wait for the server, or else the newest."""
+    newest = next(reversed(connections))
+    for connection in list(itertools.islice(connections, _CANDIDATES_MAX)):
+        if not connection._is_working:
+            return connection
+        connections.move_to_end(connection)
+    return newest
+
+
+class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
+    """An accepted connection: the protocol of its socket, and the transport of the protocol that serves it.
+
+    Attributes:
+        caller: for whom the connection counts.
+        is_new: whether the connection may be about to show a key, or a signature. Its work then runs before that of other
+            anonymous connections. The protocol clears this once it knows better, and before any costly work.
+        eviction: why the connection was evicted; "" if it wasn't.
+        handshake: the task that sets the connection up, with TLS if the port has it. An eviction cancels it.
+        time_slice: the caller's.
+    """
+
+    def __init__(
+        self, admission: Admission, new_protocol: Callable[[], asyncio.Protocol], caller: CallerId
+    ) -> None:
+        self.caller = caller
+        self.eviction = ""
+        self.is_new = True
+        self.handshake: asyncio.Task[Any] | None = None
+        self.scheduler = admission.scheduler
+        self._admission = admission
+        self._loop = asyncio.get_running_loop()
+        self._new_protocol = new_protocol
+        self._protocol: Any = _NOBODY  # a `ServedProtocol` from the handshake to the end
+        self._socket: asyncio.Transport | None = None  # None until the handshake is done
+        self._usage = admission._usage_of(caller)
+        self.time_slice: TimeSlice = self._usage
+        self._is_counted = True  # False once the connection is evicted or gone
+        self._input_bytes = 0  # that the protocol buffers
+        self._buffer_bytes = 0  # as they are counted for the caller
+        self._undelivered = b""  # has arrived, and waits for the caller's time slice or for the protocol
+        self._has_eof = False  # whether the end of the input waits behind `_undelivered`
+        self._is_paused = False  # whether the protocol has paused reading
+        self._is_socket_paused = False
+
+    def admit(self) -> None:
+        """Count the connection. That may evict another connection, or this one."""
+        self._usage.connections[self] = None
+        self._admission.connection_count += 1
+        self._admission._limit_connections(self._usage)
+
+    # ------------------------------------------------------------ for the protocol
+
+    def identify(self, caller: CallerId) -> None:
+        """Count the connection for another caller from now on."""
+        if caller == self.caller or not self._is_counted:
+            return
+        self._leave()
+        self.caller, self._is_counted = caller, True
+        self.time_slice = self._usage = self._admission._usage_of(caller)
+        if self._undelivered:
+            self._deliver_later()
+        self.admit()
+        self.count_buffers(self._input_bytes)
+
+    def count_buffers(self, input_bytes: int | None = None) -> None:
+        """Count the bytes of unfinished requests, and those that the client hasn't read. That may evict this connection."""
+        if input_bytes is not None:
+            self._input_bytes = input_bytes
+        if not self._is_counted or self._socket is None:
+            return
+        size = self._input_bytes + len(self._undelivered) + self._socket.get_write_buffer_size()
+        if size != self._buffer_bytes:
+            self._set_buffer_bytes(size)
+            self._admission._limit_buffers(self._usage)
+
+    def create_task(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a request in a task, within the caller's time slices."""
+        if self._usage.is_limited:
+            self.charge(_REQUEST_S)
+            request = SlicedCoroutine(request, self, self._loop.time)
+        return self._loop.create_task(request)
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """Let another protocol read from now on."""
+        self._protocol = protocol
+
+    def pause_reading(self) -> None:
+        """Pass no data on until `resume_reading`."""
+        self._is_paused = True
+        self._control_flow()
+
+    def resume_reading(self) -> None:
+        """Pass data on again."""
+        self._is_paused = False
+        if self._undelivered:
+            self._deliver_later()
+        self._control_flow()
+
+    # ------------------------------------------------------------ asyncio's callbacks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Give the protocol this connection as its transport. Writing costs nothing extra: it goes to the socket directly."""
+        self._socket = cast("asyncio.Transport", transport)
+        self.handshake = None
+        for name in _PASSED_ON:
+            setattr(self, name, getattr(transport, name))
+        self._protocol = self._new_protocol()
+        self._protocol.connection_made(self)
+        if self.eviction:
+            self._close_for(self.eviction)
+
+    def data_received(self, data: bytes) -> None:
+        """Pass data on, now or in the caller's next time slice."""
+        usage = self._usage
+        if usage.is_identified and self._is_counted:
+            usage.connections.move_to_end(self)
+            if self._buffer_bytes:
+                usage.buffering.move_to_end(self)
+        if usage.is_limited or self._undelivered:
+            self._undelivered += data
+            self._deliver()
+        else:
+            self._protocol.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        """Pass the end of the input on, after all data."""
+        self._has_eof = bool(self._undelivered)
+        return self._has_eof or cast("bool | None", self._protocol.eof_received())
+
+    def pause_writing(self) -> None:
+        """Count what the client hasn't read."""
+        self._protocol.pause_writing()
+        self.count_buffers()
+
+    def resume_writing(self) -> None:
+        """Count what the client has read."""
+        self.count_buffers()
+        self._protocol.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Stop counting the connection, and break the reference cycle with the protocol, which may have large buffers."""
+        self._leave()
+        protocol, self._protocol, self._undelivered = self._protocol, _NOBODY, b""
+        protocol.connection_lost(exc)
+        self._admission._release_memory()
+
+    # ------------------------------------------------------------ time
+
+    def _deliver(self) -> None:
+        """Pass data on while the caller has time, and leave the rest for its next slice."""
+        clock = self._loop.time
+        while self._undelivered and not self._is_paused:
+            usage = self._usage
+            if not usage.is_available or usage.suspended is not None:
+                self._deliver_later()
+                break
+            data, most = self._undelivered, usage.read_bytes_max
+            if most is None or len(data) <= most:
+                self._undelivered = b""
+            else:
+                data, self._undelivered = data[:most], data[most:]
+            began = clock()
+            self._protocol.data_received(data)
+            if spent_s := clock() - began:
+                self.charge(spent_s)
+            if self._undelivered and self.is_closing():
+                self._undelivered = b""
+        if self._undelivered or self._is_socket_paused:
+            self._control_flow()
+            self.count_buffers()
+        if self._has_eof and not self._undelivered and not self.eof_received():
+            self.close()
+
+    def charge(self, seconds: float) -> None:
+        """Count time that was spent for the connection."""
+        if self._usage.is_limited:
+            self.scheduler.charge(self._usage, seconds)
+
+    def enqueue(self, work: Work) -> None:
+        """Run work in the caller's next slice."""
+        self.scheduler.enqueue(self._usage, work, is_urgent=self.is_new and not self._usage.is_identified)
+
+    def _deliver_later(self) -> None:
+        if not self._is_counted:
+            return
+        if self._usage.suspended is not None:
+            self._usage.suspended[self] = None
+        else:
+            self.enqueue(self._deliver_queued)
+
+    def _deliver_queued(self) -> None:
+        try:
+            self._deliver()
+        except Exception:  # as a transport does when its protocol fails
+            _log.exception("a connection failed with an internal error")
+            self.abort()
+
+    def _control_flow(self) -> None:
+        is_full = self._is_paused or bool(self._undelivered)
+        if is_full != self._is_socket_paused and self._socket is not None and not self.is_closing():
+            self._is_socket_paused = is_full
+            if is_full:
+                self._socket.pause_reading()
+            else:
+                self._socket.resume_reading()
+
+    # ------------------------------------------------------------ eviction
+
+    @property
+    def _is_working(self) -> bool:
+        return self._socket is not None and cast("ServedProtocol", self._protocol).is_working
+
+    def _close_for(self, reason: str) -> None:
+        self._leave()
+        self.eviction, self._undelivered = reason, b""
+        if self._socket is not None:
+            cast("ServedProtocol", self._protocol).evict(reason)
+            self.abort()
+        elif self.handshake is not None:
+            self.handshake.cancel()
+
+    def _free_buffers_for(self, reason: str) -> None:
+        """Have the protocol drop its unfinished request. The connection stays only if it then buffers nothing."""
+        if self._undelivered or self.get_write_buffer_size():
+            self._close_for(reason)
+            return
+        self._input_bytes = 0
+        self._set_buffer_bytes(0)
+        cast("ServedProtocol", self._protocol).evict(reason)
+
+    def _set_buffer_bytes(self, size: int) -> None:
+        usage, growth = self._usage, size - self._buffer_bytes
+        self._buffer_bytes = size
+        usage.buffer_bytes += growth
+        self._admission.buffer_bytes += growth
+        if size:
+            usage.buffering[self] = None
+        else:
+            usage.buffering.pop(self, None)
+
+    def _leave(self) -> None:
+        if self._is_counted:
+            self._is_counted = False
+            self._set_buffer_bytes(0)
+            del self._usage.connections[self]
+            self._usage.discard(self._deliver_queued)
+            (self._usage.suspended or {}).pop(self, None)
+            self._admission.connection_count -= 1
