@@ -3,24 +3,34 @@
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final
 
 from tallymark_api import limits as http
 from tallymark_documents import json_size
 from tallymark_protocol import limits
+from tallymark_runtime.admission import connections
 
 _BYTES: Final = ((2**20, "MiB"), (2**10, "KiB"), (1, "byte"))
 _SECONDS: Final = ((86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second"))
-_MODULES: Final = {"": limits, "http.": http, "json.": json_size}
+_ADMISSION: Final = SimpleNamespace(
+    **vars(connections), CONNECTIONS_OF_4096=connections.connection_limit(4_096)
+)
+_MODULES: Final = {"": limits, "http.": http, "json.": json_size, "admission.": _ADMISSION}
 
 
 def _shown(found: re.Match[str]) -> str:
-    module, name = found[1] or "", found[2]
-    value = getattr(_MODULES[module], name)
-    words = name.split("_")
+    value, words = getattr(_MODULES[found[1] or ""], found[2]), found[2].split("_")
+    if isinstance(value, connections.Limit):  # a cell for each kind of caller
+        return " | ".join(_with_unit(one, words) for one in value)
+    return _with_unit(value, words)
+
+
+def _with_unit(value: float, words: list[str]) -> str:
+    if "SLICE" in words:
+        return f"{value * 1_000:.0f} ms"
     if "NS" in words or "MS" in words or "SECONDS" in words:
-        value, units = value / (10**9 if "NS" in words else 1_000 if "MS" in words else 1), _SECONDS
-        return _in_units(value, units)
+        return _in_units(value / (10**9 if "NS" in words else 1_000 if "MS" in words else 1), _SECONDS)
     return _in_units(value, _BYTES) if "BYTES" in words or "UNPACKED" in words else f"{value:,}"
 
 
@@ -32,4 +42,4 @@ def _in_units(value: float, units: tuple[tuple[int, str], ...]) -> str:
 def page() -> Iterator[str]:
     """Yield the page."""
     text = Path(__file__).with_name("limits.md").read_text(encoding="utf-8")
-    yield re.sub(r"\{(\w+\.)?([A-Z_]+)\}", _shown, text).strip()
+    yield re.sub(r"\{(\w+\.)?([A-Z_\d]+)\}", _shown, text).strip()

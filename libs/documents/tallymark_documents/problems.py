@@ -30,9 +30,12 @@ TITLES: Final = {
     408: "The request took too long",
     409: "It exists already",
     413: "The request is too large",
+    414: "The URL is too long",
     422: "Some events are refused, and all others are stored",
     429: "Too much load",
+    431: "The headers are too large",
     500: "The server failed",
+    501: "The server can't read such a request",
     503: "The service isn't available",
 }
 

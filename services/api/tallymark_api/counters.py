@@ -11,16 +11,14 @@ class ApiCounters:
     Attributes:
         latency_ns: durations of requests, by route.
         answers: answers by HTTP status.
-        pending_bytes: of request bodies in flight.
         under_way: requests without an answer so far.
     """
 
-    __slots__ = ("answers", "latency_ns", "pending_bytes", "under_way")
+    __slots__ = ("answers", "latency_ns", "under_way")
 
     def __init__(self) -> None:
         self.latency_ns: dict[str, Histogram] = {}
         self.answers: dict[int, int] = {}
-        self.pending_bytes = 0
         self.under_way = 0
 
     def answered(self, route: str, status: int, took_ns: int) -> None:

@@ -58,6 +58,11 @@ class ApiInstance:
         """The number of connections."""
         return 0 if self._service is None else self._service.connection_count
 
+    @property
+    def pending_bytes(self) -> int:
+        """The size of the requests in progress whose bodies have arrived."""
+        return 0 if self._service is None else self._service.pending_bytes
+
     def problem(self) -> str:
         """Return why the instance can't serve; "" while it can."""
         if self._service is not None:

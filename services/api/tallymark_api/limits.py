@@ -19,16 +19,18 @@ FILE_PROCESSOR_SECONDS: Final = 300  # for both, on the processor
 FILE_MEMORY_BYTES: Final = 320 * 1024 * 1024  # of a process that reads a file, for each of its places
 FILE_PLACES: Final = 2  # a file takes one, and a large workbook both, as it is in memory as a whole
 WORKBOOK_BYTES: Final = 4 * 1024 * 1024  # from which on a workbook is large
-FILES_WAITING_MAX: Final = 32  # further files get the status 429
+FILES_WAITING_MAX: Final = 32  # further files get the status 429; see `admission.quotas`
 FILE_WAIT_SECONDS: Final = 60.0  # for a file's turn to come
 FILE_ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024  # of what a process says about a file
 FILE_REFUSED_MAX: Final = 1_000  # refused rows that an answer lists
 EVENTS_MAX: Final = 100_000  # of a request
 BODY_SECONDS: Final = 30.0  # for a request's body to arrive
-PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # of all bodies in flight; more gets the status 429
+# Of the requests in progress, whose bodies have arrived; more get the status 429. See `admission.quotas`.
+REQUESTS_MAX: Final = 16_384
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 LINE_BYTES_MAX: Final = 8 * 1024  # of a request's first line, and of each header
 HEADERS_MAX: Final = 64
-CONNECTIONS_MAX: Final = 10_000  # further connections are cut at once
+HEAD_BYTES_MAX: Final = 64 * 1024  # of the first line and all headers
 IDLE_SECONDS: Final = 75.0  # a connection without a request, or with half of one, is closed after so long
 # For which the rest of a refused body is read, so that its sender gets the answer.
 LINGER_SECONDS: Final = 2.0
@@ -47,10 +49,7 @@ KEY_BYTES_MAX: Final = 255  # of an `Idempotency-Key`
 KEPT_SECONDS: Final = 86_400  # for which answers to requests with such a key are kept
 KEPT_BYTES_MAX: Final = 32 * 1024  # of an answer, compressed; of a longer one the status is kept
 KEPT_SLOTS: Final = 512  # that have the answers
-KEPT_SLOT_BYTES: Final = 64 * 1024  # of the answers in a slot; the oldest ones go
-SIGNED_AT_ONCE: Final = (
-    64  # requests without a key, which only a signature authenticates; more get the status 429
-)
+KEPT_SLOT_BYTES: Final = 64 * 1024  # of the answers in a slot; the caller with the most loses its oldest
 STRIPE_EVENT_BYTES_MAX: Final = 256 * 1024  # of a request of Stripe's webhook
 STRIPE_SIGNALS_MAX: Final = (
     10_000  # Stripe's objects that wait to be fetched; further events get the status 429

@@ -48,11 +48,14 @@ from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_documents.problems import ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_runtime.admission.connections import Admission
+from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.auth.access import Guard
 from tallymark_runtime.auth.delegation import CallersRights
 from tallymark_runtime.cluster.catalog import NodeCatalog
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.network.listeners import is_inherited
 from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
@@ -95,11 +98,9 @@ class ApiService:
         self._readers = FileReaders()
         self._long_answers = LongAnswers()
         kept = KeptAnswers(coordinator, clock)
-        self._executor = Executor(
-            self._surroundings, counters, guard, self._metrics, kept, self._long_answers, moving
-        )
+        self._executor = Executor(self._surroundings, guard, self._metrics, kept, self._long_answers, moving)
         self._around: ApiContext | None = None  # None until a gateway is connected to
-        self._listener: asyncio.Server | None = None
+        self._listener: Listener | None = None
         self._connections: set[HttpConnection] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closing = False
@@ -113,6 +114,11 @@ class ApiService:
     def connection_count(self) -> int:
         """The number of connections."""
         return len(self._connections)
+
+    @property
+    def pending_bytes(self) -> int:
+        """The size of the requests in progress whose bodies have arrived."""
+        return self._executor.requests.size
 
     def problem(self) -> str:
         """Return why the instance can't serve; "" while it can."""
@@ -130,12 +136,15 @@ class ApiService:
             self._stripe = StripeFollower(
                 stripe, library.StripeReader(stripe), self._coordinator, self._clock
             )
-        self._listener = await loop.create_server(
-            lambda: HttpConnection(self._handle, self._connections, self._clock.now_ns),
-            sock=listening,
-            backlog=1024,
-            ssl=self._guard.context,
+        self._listener = Listener(
+            self._guard.admission or Admission(),
+            lambda: HttpConnection(
+                self._handle, self._executor.identify, self._connections, self._clock.now_ns
+            ),
+            self._guard.context,
+            self._guard.stranger,
         )
+        self._listener.serve(listening, is_shared=is_inherited(self._config.listen))
         self._tasks.append(loop.create_task(self._connect()))
         self._tasks.append(loop.create_task(self._sweep()))
 
@@ -232,6 +241,8 @@ class ApiService:
             for connection in self._connections:
                 if now - connection.quiet_since > limits.IDLE_SECONDS:
                     connection.abort()
+                elif connection.task is None:
+                    connection.control_flow()  # counts a short response that its client doesn't read
 
     # ------------------------------------------------------------ requests
 
@@ -251,6 +262,10 @@ class ApiService:
             if headers and request.method == "OPTIONS":
                 connection.respond(request, 204, header_lines(headers))
                 return
+            if request.method == "OPTIONS" and request.raw_path == "/":  # the health check of load balancers
+                await self._surroundings()
+                connection.respond(request, 200, b"Allow: GET, HEAD, OPTIONS\r\n")
+                return
             checked, path = self._router.route_of(request, headers)
             route = checked.name
             answer, caller = await self._executor.answer(connection, request, checked, path)
@@ -267,7 +282,8 @@ class ApiService:
         lines += b"Content-Type: %b\r\n" % media.encode()
         if isinstance(body, Pieces):
             connection.begin(request, status, lines, body.size)
-            await self._long_answers.write(connection, body, caller)
+            if request.method != "HEAD":
+                await self._long_answers.write(connection, body, caller)
         else:
             connection.respond(request, status, lines, body)
 

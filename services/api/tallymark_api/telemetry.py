@@ -10,7 +10,9 @@ SECONDS = Family(
 )
 ANSWERS = Family("tallymark_api_answers_total", "counter", "HTTP responses by status.", ("status",))
 UNDER_WAY = Family("tallymark_api_under_way", "gauge", "HTTP requests in progress.")
-PENDING = Family("tallymark_api_pending_bytes", "gauge", "Bytes of request bodies in progress.")
+PENDING = Family(
+    "tallymark_api_pending_bytes", "gauge", "Bytes of the requests in progress whose bodies have arrived."
+)
 CONNECTIONS = Family("tallymark_api_connections", "gauge", "HTTP connections.")
 
 
@@ -28,5 +30,5 @@ class ApiTelemetry:
         for status, count in counters.answers.items():
             scrape.add(ANSWERS, count, str(status))
         scrape.add(UNDER_WAY, counters.under_way)
-        scrape.add(PENDING, counters.pending_bytes)
+        scrape.add(PENDING, self._service.pending_bytes)
         scrape.add(CONNECTIONS, self._service.connection_count)

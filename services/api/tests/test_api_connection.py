@@ -12,6 +12,9 @@ from tallymark_api import limits
 from tallymark_api.server.connection import HttpConnection
 from tallymark_api.server.request import BodyError
 from tallymark_api.server.request_parser import RequestParser
+from tallymark_protocol.errors import BackpressureError
+from tallymark_runtime.admission.callers import OPEN_CALLERS
+from tallymark_runtime.admission.connections import Admission, AdmittedConnection, Limit
 
 GET = b"GET /a?b=c+d&e=%C3%BC&&f HTTP/1.1\r\nHost: localhost\r\n\r\n"
 POST = b"POST /b HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nhello"
@@ -21,25 +24,29 @@ JAVA = (
     b"POST /d HTTP/1.1\r\nConnection: Upgrade, HTTP2-Settings\r\nContent-Length: 5\r\nHost: localhost\r\n"
     b"HTTP2-Settings: AAEAAEAA\r\nUpgrade: h2c\r\n\r\nhello"
 )
-PROXIED = b"GET http://localhost:7080/e?f=g#h HTTP/1.1\r\nHost: localhost \r\n\r\n"
+PROXIED = b"GET http://localhost/e?f=g#h HTTP/1.1\r\nHost: other \r\n\r\n"
 
 
-class Transport:
+class Transport(asyncio.Transport):
     """A socket in memory."""
 
     def __init__(self):
+        super().__init__()
         self.sent = b""
-        self.is_reading = True
+        self.reads = True
         self.is_closed = False
 
     def write(self, data):
         self.sent += data
 
     def pause_reading(self):
-        self.is_reading = False
+        self.reads = False
 
     def resume_reading(self):
-        self.is_reading = True
+        self.reads = True
+
+    def get_write_buffer_size(self):
+        return 0
 
     def is_closing(self):
         return self.is_closed
@@ -53,17 +60,23 @@ class Transport:
 async def echo(connection, request):
     """Respond with the body."""
     try:
-        body = b"".join([piece async for piece in request.pieces(lambda _: connection.control_flow())])
+        body = await connection.read_body(request, lambda _: None)
     except BodyError as error:
         connection.respond(request, 400, b"", str(error).encode())
+    except BackpressureError:
+        connection.respond(request, 429, b"")
     else:
         connection.respond(request, 200, b"", body)
 
 
-def connect(handle=echo, connections=None):
-    connection = HttpConnection(handle, set() if connections is None else connections, lambda: 0)
-    transport = Transport()
-    connection.connection_made(transport)
+def connect(handle=echo, admission=None):
+    connection = HttpConnection(handle, lambda _: None, set(), lambda: 0)
+    admitted, transport = (
+        AdmittedConnection(admission or Admission(), lambda: connection, OPEN_CALLERS),
+        Transport(),
+    )
+    admitted.admit()
+    admitted.connection_made(transport)
     return connection, transport
 
 
@@ -101,38 +114,48 @@ async def test_pipelined_requests_are_answered_in_order_and_few_wait_parsed():
         waiting.append(len(connection._parser.requests))
         connection.respond(request, 200, b"", request.raw_path.encode() + b"|")
 
-    transport = await exchange(b"".join(b"GET /%d HTTP/1.1\r\n\r\n" % n for n in range(3_000)), handle)
+    transport = await exchange(
+        b"".join(b"GET /%d HTTP/1.1\r\nHost: a\r\n\r\n" % n for n in range(3_000)), handle
+    )
     paths = [part.rpartition(b"\r\n")[2] for part in transport.sent.split(b"|")[:-1]]
     assert paths == [b"/%d" % n for n in range(3_000)]
-    assert max(waiting) < 1_000
-    assert (transport.is_reading, transport.is_closed) == (True, False)
+    assert max(waiting) < 25
+    assert (transport.reads, transport.is_closed) == (True, False)
 
 
 @pytest.mark.parametrize(
-    ("data", "cause"),
+    ("data", "status", "cause"),
     [
-        (b"\x16\x03\x01\x02\x00", "method"),
-        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "HTTP"),
-        (b"CONNECT localhost:1 HTTP/1.1\r\n\r\n", "isn't supported"),
-        ("GET /?a=ü HTTP/1.1\r\n\r\n".encode(), "percent-encode"),
-        (b"GET /" + b"a" * 9_000, "a line has over"),
-        (b"GET / HTTP/1.1\r\nA: " + b"a" * 9_000 + b"\r\n\r\n", "a line has over"),
-        (b"GET / HTTP/1.1\r\nA: " + b"a" * 60_000, "a line has over"),
-        (b"GET / HTTP/1.1\r\n" + b"A: a\r\n" * 65 + b"\r\n", "over 64 headers"),
-        (b"GET / HTTP/1.1\r\nHost: a\r\nhost: b\r\n\r\n", "two Host"),
-        (b"POST / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", "Content-Length"),
-        (b"POST / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", "Content-Length"),
-        (CHUNKED_HEAD + b"xyz\r\n", "chunk size"),
-        (CHUNKED_HEAD + b"1;" + b"a" * 60_000, "a line has over"),
-        (CHUNKED_HEAD + b"0\r\n" + b"A: a\r\n" * 10_000, "a line has over"),
+        (b"\x16\x03\x01\x02\x00", 400, "method"),
+        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 400, "HTTP"),
+        (b"CONNECT localhost:1 HTTP/1.1\r\n\r\n", 400, "isn't supported"),
+        ("GET /?a=ü HTTP/1.1\r\n\r\n".encode(), 400, "percent-encode"),
+        (b"GET /" + b"a" * 9_000, 414, "the URL has over"),
+        (b"GET / HTTP/1.1\r\nA: " + b"a" * 9_000 + b"\r\n\r\n", 431, "a line has over"),
+        (b"GET / HTTP/1.1\r\nA: " + b"a" * 60_000, 431, "a line has over"),
+        (b"GET / HTTP/1.1\r\n" + b"A: a\r\n" * 65 + b"\r\n", 431, "over 64 headers"),
+        (b"GET / HTTP/1.1\r\n" + (b"B: " + b"a" * 8_000 + b"\r\n") * 10, 431, "the headers have over"),
+        (b"GET / HTTP/1.1\r\nHost: a\r\nhost: b\r\n\r\n", 400, "two Host"),
+        (b"GET / HTTP/1.1\r\n\r\n", 400, "needs a Host"),
+        (b"POST / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", 400, "Content-Length"),
+        (
+            b"POST / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
+            400,
+            "Content-Length",
+        ),
+        (CHUNKED_HEAD.replace(b"chunked", b"gzip, chunked"), 501, "Transfer-Encoding"),
+        (CHUNKED_HEAD.replace(b"Host", b"Transfer-Encoding: x\r\nHost"), 501, "Transfer-Encoding"),
+        (CHUNKED_HEAD + b"xyz\r\n", 400, "chunk size"),
+        (CHUNKED_HEAD + b"1;" + b"a" * 60_000, 400, "a line has over"),
+        (CHUNKED_HEAD + b"0\r\n" + b"A: a\r\n" * 10_000, 400, "a line has over"),
     ],
-    ids=lambda value: repr(value[:40]),
+    ids=lambda value: repr(value)[:40],
 )
-async def test_malformed_bytes_are_refused_after_earlier_requests_are_answered(data, cause):
+async def test_malformed_bytes_are_refused_after_earlier_requests_are_answered(data, status, cause):
     transport = await exchange(POST + data)
     first, _, second = transport.sent.partition(b"hello")
     assert first.startswith(b"HTTP/1.1 200 OK\r\n")
-    assert second.startswith(b"HTTP/1.1 400 ")
+    assert second.startswith(b"HTTP/1.1 %d " % status)
     assert b"Connection: close" in second
     assert cause.encode() in second.partition(b"\r\n\r\n")[2]
     assert transport.is_closed
@@ -144,7 +167,7 @@ def raw_deflate(data):
 
 
 def encoded(encoding, body):
-    return b"POST / HTTP/1.1\r\nContent-Encoding: %b\r\nContent-Length: %d\r\n\r\n%b" % (
+    return b"POST / HTTP/1.1\r\nHost: a\r\nContent-Encoding: %b\r\nContent-Length: %d\r\n\r\n%b" % (
         encoding,
         len(body),
         body,
@@ -193,10 +216,10 @@ async def test_a_body_that_nobody_reads_pauses_the_socket():
     connection, transport = connect(handle)
     data = encoded(b"identity", bytes(200_000))
     connection.data_received(data[:100_000])
-    assert not transport.is_reading
+    assert not transport.reads
     may_read.set()
     await asyncio.sleep(0)
-    assert transport.is_reading
+    assert transport.reads
     connection.data_received(data[100_000:])
     await connection.task
     assert transport.sent.endswith(b"\r\n\r\n" + bytes(200_000))
@@ -237,16 +260,58 @@ async def test_a_client_that_reads_no_responses_is_disconnected(monkeypatch):
     ],
 )
 async def test_a_response_says_whether_the_connection_stays(first_line, header, said, is_closed):
-    transport = await exchange(b"%b\r\n%b\r\nContent-Length: 5\r\n\r\nhello" % (first_line, header))
+    transport = await exchange(
+        b"%b\r\nHost: a\r\n%b\r\nContent-Length: 5\r\n\r\nhello" % (first_line, header)
+    )
     assert said in transport.sent
     assert transport.sent.endswith(b"\r\n\r\n" if first_line.startswith(b"HEAD") else b"hello")
     assert transport.is_closed == is_closed
 
 
-async def test_connections_beyond_the_limit_are_cut(monkeypatch):
-    monkeypatch.setattr(limits, "CONNECTIONS_MAX", 1)
-    connections = set()
-    first, _ = connect(connections=connections)
-    assert connect(connections=connections)[1].is_closed
-    first.connection_lost(None)
-    assert not connect(connections=connections)[1].is_closed
+async def test_a_chunked_request_of_http_1_0_is_the_connections_last():
+    old = CHUNKED.replace(b"HTTP/1.1", b"HTTP/1.0\r\nConnection: keep-alive")
+    transport = await exchange(old + POST)
+    assert (transport.sent.count(b"hello"), transport.is_closed) == (1, True)
+
+
+async def test_requests_are_answered_after_the_client_has_shut_down_its_sending_side():
+    connection, transport = connect()
+    connection.data_received(POST * 2)
+    assert connection.eof_received()
+    assert transport.sent == b"H"  # a client that has gone answers this with a reset
+    while connection.task is not None:
+        await connection.task
+    assert transport.sent == (await exchange(POST)).sent * 2
+    assert transport.is_closed
+
+
+@pytest.mark.parametrize("data", [b"", POST[:20], POST[:-1]])
+async def test_a_connection_without_a_whole_request_ends_with_its_input(data):
+    connection, _ = connect()
+    connection.data_received(data)
+    assert not connection.eof_received()
+
+
+STALLED = {
+    "a body": encoded(b"identity", bytes(160_001))[:-1],
+    "a compressed body": encoded(b"gzip", gzip.compress(bytes(60_000)))[:-1],
+    "a head": b"GET / HTTP/1.1\r\n" + b"A: %b\r\n" % ("😀" + "a" * 7_000).encode() * 6,
+}
+
+
+@pytest.mark.parametrize("stalled", STALLED)
+async def test_a_stalled_request_makes_room_for_one_that_arrives(stalled):
+    admission = Admission(buffer_bytes=Limit(200_000, 0, 0, 0))
+    (first, refused), (second, served) = connect(admission=admission), connect(admission=admission)
+    first.data_received(STALLED[stalled])
+    await asyncio.sleep(0)  # the handler reads what has arrived
+    data = encoded(b"identity", bytes(70_000))
+    second.data_received(data[:-1])
+    await asyncio.sleep(0)
+    second.data_received(data[-1:])
+    await second.task
+    while not (refused.is_closed or refused.sent):  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    assert served.sent.startswith(b"HTTP/1.1 200 ")
+    assert refused.is_closed if stalled == "a head" else refused.sent.startswith(b"HTTP/1.1 429 ")
+    assert admission.buffer_bytes < 1_000

@@ -10,6 +10,7 @@ from tallymark_api.requests.route import Answer
 from tallymark_api.server.idempotency import ANSWERS, KeptAnswers
 from tallymark_documents.problems import problem
 from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.admission.callers import OPEN_CALLERS, CallerId, CallerKind
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.system.clock import ManualClock
 
@@ -23,7 +24,7 @@ class World:
         self.instances = [KeptAnswers(self.coordinator, self.clock) for _ in range(2)]
         self.executed = []  # seeds, and whether there was an earlier attempt
 
-    async def send(self, identity=b"one", outcome=b"done", instance=0):
+    async def send(self, identity=b"one", outcome=b"done", instance=0, caller=OPEN_CALLERS):
         """Send a request; `outcome` is its document, or the error that it ends with."""
 
         async def execute(seed, was_begun):
@@ -33,7 +34,7 @@ class World:
                 raise outcome
             return Answer(201, outcome)
 
-        return await self.instances[instance].answer(identity, execute)
+        return await self.instances[instance].answer(identity, execute, caller)
 
 
 async def test_a_request_is_executed_once():
@@ -97,3 +98,17 @@ async def test_answers_are_kept_for_a_day_in_a_bounded_number_of_bytes(monkeypat
     world.clock.advance(limits.KEPT_SECONDS * 10**9 + 1)
     await world.send(b"99")
     assert len(world.executed) == before + 2
+
+
+async def test_a_caller_that_fills_the_slots_pushes_out_only_its_own_answers(monkeypatch):
+    """Another caller's retry still gets its first answer."""
+    monkeypatch.setattr(limits, "KEPT_SLOTS", 1)
+    monkeypatch.setattr(limits, "KEPT_SLOT_BYTES", 1_000)
+    world = World()
+    await world.send(b"modest")
+    for number in range(50):
+        await world.send(b"%d" % number, caller=CallerId(CallerKind.TOKEN, 7))
+    await world.send(b"modest")
+    assert len(world.executed) == 51
+    await world.send(b"0", caller=CallerId(CallerKind.TOKEN, 7))
+    assert len(world.executed) == 52

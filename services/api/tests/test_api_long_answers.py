@@ -101,6 +101,16 @@ async def test_unread_answers_are_bounded():
     assert answers.has_room("other")
 
 
+async def test_one_callers_excess_stops_nobody_else():
+    """Its answer turns out larger than its half."""
+    answers = LongAnswers()
+    task = asyncio.create_task(answers.write(Reader(), Pieces([bytes(limits.UNREAD_BYTES_MAX)]), "slow"))
+    await asyncio.sleep(0)
+    assert (answers.has_room("slow"), answers.has_room("other")) == (False, True)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
 async def test_a_reader_that_reads_nothing_is_hung_up_on(monkeypatch):
     """After a while without a piece."""
     monkeypatch.setattr(limits, "STALL_SECONDS", 0.0)

@@ -376,9 +376,9 @@ def test_requests_out_of_bounds_are_refused_early(api):
     """Too long a body is refused by its header; too many or too long headers are refused as well."""
     head = b"POST /v1/events HTTP/1.1\r\nHost: localhost\r\n"
     assert b" 413 " in raw(api, head + b"Content-Length: 99999999999\r\n\r\n").splitlines()[0]
-    assert b" 400 " in raw(api, head + b"X-Long: " + b"x" * 100_000 + b"\r\n\r\n").splitlines()[0]
+    assert b" 431 " in raw(api, head + b"X-Long: " + b"x" * 100_000 + b"\r\n\r\n").splitlines()[0]
     many = b"".join(b"X-%d: 1\r\n" % number for number in range(100))
-    assert b" 400 " in raw(api, head + many + b"\r\n").splitlines()[0]
+    assert b" 431 " in raw(api, head + many + b"\r\n").splitlines()[0]
 
 
 def test_pipelined_requests_are_answered_in_order(api, gigabytes):

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Hashable, Iterable
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -17,6 +17,7 @@ from tallymark_api import limits
 from tallymark_documents.problems import problem
 from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import BackpressureError
+from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 
 _encoder: Final = msgspec.json.Encoder()
 _ROWS: Final = 128  # of a piece
@@ -72,11 +73,6 @@ class Reader(Protocol):
         """Close the connection at once."""
 
 
-class _Waiting(NamedTuple):
-    caller: Hashable
-    begun: asyncio.Future[None]
-
-
 class LongAnswers:
     """Tracks the large responses that are being built or read.
 
@@ -84,9 +80,10 @@ class LongAnswers:
     """
 
     def __init__(self) -> None:
-        self._made: Counter[Hashable] = Counter()  # by caller, the answers that are being made
         self._unread: Counter[Hashable] = Counter()  # by caller, the bytes of answers that are being read
-        self._waiting: list[_Waiting] = []
+        self._slots: FairSemaphore[Hashable] = FairSemaphore(
+            limits.ANSWERS_AT_ONCE, lambda caller, _: self.has_room(caller)
+        )
 
     @contextlib.asynccontextmanager
     async def turn(self, caller: Hashable) -> AsyncIterator[None]:
@@ -95,34 +92,15 @@ class LongAnswers:
         Raises:
             BackpressureError: others take too long.
         """
-        waiting = _Waiting(caller, asyncio.get_running_loop().create_future())
-        self._waiting.append(waiting)
-        self._begin_next()
         try:
-            try:
-                async with asyncio.timeout(limits.ANSWER_WAIT_SECONDS):
-                    await waiting.begun
-            except TimeoutError:
-                raise BackpressureError("too many large responses are being built or read") from None
+            async with asyncio.timeout(limits.ANSWER_WAIT_SECONDS):
+                await self._slots.acquire(caller)
+        except TimeoutError:
+            raise BackpressureError("too many large responses are being built or read") from None
+        try:
             yield
         finally:
-            if waiting in self._waiting:
-                self._waiting.remove(waiting)
-            else:
-                _subtract(self._made, caller, 1)
-            self._begin_next()
-
-    def _begin_next(self) -> None:
-        """Have those begin whose turn it is: first who has the fewest answers made, then who came first."""
-        while self._made.total() < limits.ANSWERS_AT_ONCE:
-            able = [waiting for waiting in self._waiting if self.has_room(waiting.caller)]
-            if not able:
-                break
-            chosen = min(able, key=lambda waiting: self._made[waiting.caller])
-            self._waiting.remove(chosen)
-            self._made[chosen.caller] += 1
-            if not chosen.begun.done():
-                chosen.begun.set_result(None)
+            self._slots.release(caller)
 
     def check_room(self, caller: Hashable, body: Pieces) -> None:
         """Refuse an answer that is long, but didn't wait for its turn, where too many are being read. Raises BackpressureError."""
@@ -130,11 +108,13 @@ class LongAnswers:
             raise BackpressureError("too many large responses are being read")
 
     def has_room(self, caller: Hashable) -> bool:
-        """Return whether a caller may have a further long answer."""
-        return (
-            self._unread.total() < limits.UNREAD_BYTES_MAX
-            and self._unread[caller] < limits.UNREAD_BYTES_MAX // 2
-        )
+        """Return whether a caller may have a further long answer.
+
+        An answer's size is known only once it is made, so a caller may exceed its half. That excess stops only that caller.
+        """
+        half = limits.UNREAD_BYTES_MAX // 2
+        total = sum(min(size, half) for size in self._unread.values())
+        return total < limits.UNREAD_BYTES_MAX and self._unread[caller] < half
 
     async def write(self, reader: Reader, body: Pieces, caller: Hashable) -> None:
         """Write a long answer as fast as its reader reads, and hang up on a reader that doesn't."""
@@ -150,11 +130,5 @@ class LongAnswers:
         except ConnectionError:
             pass  # the reader has hung up
         finally:
-            _subtract(self._unread, caller, size)
-            self._begin_next()
-
-
-def _subtract(counts: Counter[Hashable], caller: Hashable, number: int) -> None:
-    counts[caller] -= number
-    if not counts[caller]:
-        del counts[caller]  # callers come and go
+            self._unread -= Counter({caller: size})  # drops a caller without any: callers come and go
+            self._slots.grant()

@@ -7,7 +7,7 @@ recognised. The service enforces them before the handler runs, so a handler can'
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -19,6 +19,7 @@ from tallymark_api.otlp.state import OtlpMemory
 from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_documents.json_size import json_values
 from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
+from tallymark_runtime.admission.callers import OPEN_CALLERS, CallerId
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
@@ -66,11 +67,7 @@ class Call(NamedTuple):
     seed: bytes = b""
     connection: Connection | None = None  # over which the request has come
     route: str = ""  # the path of its route
-
-    @property
-    def caller(self) -> Hashable:
-        """Who makes the request: a key, or a customer."""
-        return self.key_digest, self.grants.is_customer and tuple(self.grants.accounts or ())
+    caller: CallerId = OPEN_CALLERS  # for whom the request counts
 
     async def hold(self, resource: AbstractAsyncContextManager[T]) -> T:
         """Enter a context that ends with the request."""
@@ -144,6 +141,7 @@ class Permit(NamedTuple):
         accounts: returns which accounts a request concerns.
         metrics: returns which metrics a request concerns.
         for_customers: whether customer tokens cover the requests.
+        also: raises NotAllowedError for a caller whose rights don't suffice otherwise, before the body is read.
         reads: reads the body, where only that shows what the request concerns. `accounts` and `metrics` are not asked then.
     """
 
@@ -152,6 +150,7 @@ class Permit(NamedTuple):
     metrics: Metrics = everything
     for_customers: bool = False
     reads: Callable[[ApiContext, Call], Awaitable[Reading]] | None = None
+    also: Callable[[Grants], None] | None = None
 
 
 MANAGING: Final = Permit((Right.MANAGE,))  # what concerns all accounts and metrics

@@ -93,7 +93,6 @@ async def list_caps(context: ApiContext, call: Call) -> Answer:
 
 async def set_cap(context: ApiContext, call: Call) -> Answer:
     """Give an account a cap."""
-    check_sets_caps(call.grants)
     wanted: NewCap = call.document
     found = await context.client.caps.set(
         values.account(wanted.account),
@@ -108,7 +107,6 @@ async def set_cap(context: ApiContext, call: Call) -> Answer:
 
 async def remove_cap(context: ApiContext, call: Call) -> Answer:
     """Remove one of an account's own caps."""
-    check_sets_caps(call.grants)
     wanted: RemovedCap = call.document
     found = await context.client.caps.remove(
         values.account(wanted.account),
@@ -121,10 +119,11 @@ async def remove_cap(context: ApiContext, call: Call) -> Answer:
 
 
 _CHANGING = Permit(
-    (Right.CREDIT, Right.READ),  # a customer token has only `read`; the handlers check the rest
+    (Right.CREDIT, Right.READ),  # a customer token has only `read`
     lambda call: [values.account(call.document.account)],
     lambda call: [grants_metric(call.document.feature)],
     for_customers=True,
+    also=check_sets_caps,
 )
 _WHO = "Needs the right `credit`, or a customer token that may set caps. Without the right `read`, the response lists no caps."
 ROUTES = [

@@ -44,7 +44,7 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
     covered = call.grants.metrics
     schemas = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
     assert context.readers is not None, "the service has readers"
-    reader = await call.hold(context.readers.reader(call.body))
+    reader = await call.hold(context.readers.reader(call.body, call.caller))
     wanted = FileToRead(
         params,
         len(call.body),

@@ -18,9 +18,28 @@ from tallymark_api import limits
 from tallymark_api.server.request import Request
 from tallymark_api.server.request_parser import RequestParser
 from tallymark_documents.problems import problem
+from tallymark_runtime.admission.callers import CallerKind
+from tallymark_runtime.admission.connections import AdmittedConnection
 
 _UNDER_WAY: Final = math.inf
-_PARSED_BYTES: Final = 16 * 1024  # at once, which bounds the number of pipelined requests that wait
+# The parser gets bytes up to the first blank line between these two positions, so few pipelined requests wait parsed.
+_PARSED_BYTES_MIN: Final = 512
+_PARSED_BYTES_MAX: Final = 16 * 1024
+_COSTLY_HEADERS: Final = (
+    "Transfer-Encoding",
+    "Content-Encoding",
+)  # with these, few bytes can take long to read
+_STATUS_PREFIX: Final = b"HTTP/1.1 "
+_PROBE_DELAYS_S: Final = (
+    0.001,
+    0.004,
+    0.02,
+    0.05,
+    0.2,
+    0.5,
+    2.0,
+    5.0,
+)  # one for each further byte of the prefix
 _UNREAD_BYTES_MAX: Final = 64 * 1024  # of a body; beyond it the socket isn't read
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
@@ -39,6 +58,7 @@ class HttpConnection(asyncio.Protocol):
 
     Args:
         handle: answers a request with `respond`, or with `begin` and `write`. It raises nothing.
+        identify: sets the caller of a request.
         connections: the open connections, which this one joins and leaves.
         now_ns: returns the time.
 
@@ -49,17 +69,30 @@ class HttpConnection(asyncio.Protocol):
         task: that of the request in progress. It is cancelled when the client disconnects, unless the request `finishes`.
     """
 
-    def __init__(self, handle: Handler, connections: set[HttpConnection], now_ns: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        handle: Handler,
+        identify: Callable[[Request], None],
+        connections: set[HttpConnection],
+        now_ns: Callable[[], int],
+    ) -> None:
         self._now_ns = now_ns
         self._handle = handle
+        self._identify = identify
         self._connections = connections
         self._loop = asyncio.get_running_loop()
-        self._transport: asyncio.Transport
+        self._transport: AdmittedConnection
         self._parser = RequestParser()
         self._unparsed = b""
         self._request: Request | None = None
         self._is_paused = False  # whether reading is paused
         self._drained: asyncio.Future[None] | None = None  # while the transport's write buffer is full
+        self._input_bytes = 0  # as they are counted for the caller
+        self._is_reading_body = False  # whether a handler waits for the request's body, or decompresses it
+        self._has_eof = False  # whether the client has shut down its sending side
+        self._probe: asyncio.TimerHandle | None = None  # sends the next byte of `_STATUS_PREFIX`
+        self._probed_bytes = 0  # of the next response, that are sent already
+        self._has_responded = False  # whether the response to the request in progress has begun
         self.connected = False
         self.quiet_since = self._loop.time()
         self.task: asyncio.Task[None] | None = None
@@ -67,11 +100,8 @@ class HttpConnection(asyncio.Protocol):
     # ------------------------------------------------------------ asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Join the open connections, unless there are too many."""
-        self._transport = cast("asyncio.Transport", transport)
-        if len(self._connections) >= limits.CONNECTIONS_MAX:
-            self._transport.abort()
-            return
+        """Join the open connections."""
+        self._transport = cast("AdmittedConnection", transport)
         self.connected = True
         self._connections.add(self)
 
@@ -80,18 +110,48 @@ class HttpConnection(asyncio.Protocol):
         self.connected = False
         self._parser.stop("the client has disconnected")
         self._parser.requests.clear()
+        self._unparsed = b""
+        self._stop_probing()
         self.resume_writing()
         if self.task is None or self._request is None:
-            self._connections.discard(self)
+            self._leave()
             return
-        self.task.add_done_callback(lambda _: self._connections.discard(self))
+        self.task.add_done_callback(lambda _: self._leave())
         if not (self._request.finishes and self._request.is_complete):
             self.task.cancel()
+
+    def _leave(self) -> None:
+        self._connections.discard(self)
+        self.task = None  # a cancelled task keeps its frames, and with them this connection and its buffers
 
     def data_received(self, data: bytes) -> None:
         """Parse requests."""
         self._unparsed += data
         self._advance()
+
+    def eof_received(self) -> bool:
+        """Answer the requests that have arrived (RFC 9112, 9.6), then close.
+
+        A client that has closed its socket looks the same until it is sent something, and its request must be cancelled. Every
+        response begins with the same bytes, so these are sent ahead one by one, until the client's machine resets the connection.
+        """
+        self._has_eof = True
+        if self._request is None or not self._request.is_complete:
+            return False
+        self._send_probe()
+        return True
+
+    def _send_probe(self) -> None:
+        sent = self._probed_bytes
+        if self.connected and not self._has_responded and not self._transport.is_closing():
+            self._probed_bytes += 1
+            self._transport.write(_STATUS_PREFIX[sent : sent + 1])
+            if sent < len(_PROBE_DELAYS_S):
+                self._probe = self._loop.call_later(_PROBE_DELAYS_S[sent], self._send_probe)
+
+    def _stop_probing(self) -> None:
+        if self._probe is not None:
+            self._probe.cancel()
 
     def pause_writing(self) -> None:
         """Make writers wait."""
@@ -113,18 +173,23 @@ class HttpConnection(asyncio.Protocol):
                 self._start()
             if parser.requests or not self._unparsed:
                 break
-            data, self._unparsed = self._unparsed[:_PARSED_BYTES], self._unparsed[_PARSED_BYTES:]
+            end = self._unparsed.find(b"\r\n\r\n", _PARSED_BYTES_MIN, _PARSED_BYTES_MAX)
+            end = _PARSED_BYTES_MAX if end < 0 else end + 4
+            data, self._unparsed = self._unparsed[:end], self._unparsed[end:]
             parser.feed(data)
-        if parser.fault and self._request is None:
-            self._refuse(parser.fault)
-        if self._is_paused or parser.requests or parser.incomplete is not None:
+        if self._request is None:
+            if parser.fault:
+                self._refuse(parser.fault_status, parser.fault)
+            elif self._has_eof:
+                self.close()
+        if self._is_paused or self._input_bytes or parser.requests or parser.incomplete or parser.held_bytes:
             self.control_flow()
 
     def control_flow(self) -> None:
-        """Pause reading while requests wait or a body isn't read, and resume it afterwards."""
-        incomplete = self._parser.incomplete
-        is_full = bool(self._parser.requests) or (
-            incomplete is not None and len(incomplete.unread or b"") > _UNREAD_BYTES_MAX
+        """Count what is buffered. Pause reading while requests wait or a body isn't read, and resume it afterwards."""
+        parser, request = self._parser, self._request
+        is_full = bool(parser.requests) or (
+            parser.incomplete is not None and len(parser.incomplete.unread or b"") > _UNREAD_BYTES_MAX
         )
         if is_full != self._is_paused and not self._transport.is_closing():
             self._is_paused = is_full
@@ -132,11 +197,65 @@ class HttpConnection(asyncio.Protocol):
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
+        # A request at work counts for its caller's quota instead.
+        waiting = [*parser.requests] if request is None or self.is_working else [*parser.requests, request]
+        self._input_bytes = len(self._unparsed) + parser.held_bytes
+        self._input_bytes += sum(one.held_bytes + len(one.unread or b"") for one in waiting)
+        self._transport.count_buffers(self._input_bytes)
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the client waits for the server."""
+        request = self._request
+        return (
+            request is not None
+            and request.is_complete
+            and not self._is_reading_body
+            and self._drained is None
+        )
+
+    def evict(self, reason: str) -> None:
+        """Refuse the request whose body is being read, or else cut the connection."""
+        request = self._request
+        if (
+            request is not None
+            and self._is_reading_body
+            and not (self._parser.requests or self._parser.held_bytes)
+        ):
+            request.evict(reason)
+        else:
+            self.abort()
 
     def _start(self) -> None:
-        self._request = self._parser.requests.popleft()
-        self.quiet_since = _UNDER_WAY
-        self.task = self._loop.create_task(self._serve(self._request))
+        request = self._request = self._parser.requests.popleft()
+        self.quiet_since, self._has_responded = _UNDER_WAY, False
+        self._identify(request)
+        self._transport.identify(request.caller_id)
+        if self._transport.is_new and request.caller_id.kind is CallerKind.ANONYMOUS:
+            self._transport.is_new = _is_urgent(request)
+        self.task = self._transport.create_task(self._serve(request))
+
+    async def read_body(self, request: Request, check_size: Callable[[int], None]) -> bytes:
+        """Wait for a body, and decompress it. `check_size` gets its size so far, as in `Request.read`.
+
+        Raises:
+            BodyError, BackpressureError: as `Request.read` does.
+        """
+        if request.expects_invitation and not request.is_complete and self.connected:
+            # curl waits for this above 1 MB, and sends the body after a second anyway.
+            self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        request.expects_invitation = False
+
+        def on_progress(size: int) -> None:
+            check_size(size)
+            self.control_flow()
+
+        self._is_reading_body = True
+        try:
+            return await request.read(on_progress)
+        finally:
+            self._is_reading_body = False
+            self.control_flow()
 
     async def _serve(self, request: Request) -> None:
         try:
@@ -169,32 +288,35 @@ class HttpConnection(asyncio.Protocol):
         except TimeoutError:
             self.abort()
 
-    def _refuse(self, fault: str) -> None:
+    def _refuse(self, status: int, fault: str) -> None:
         """Answer bytes that are no request. They are the client's fault, and don't fill this server's log."""
         request = Request("GET", "/", CIMultiDict(), is_http_1_0=False, keeps_alive=False)
-        found = problem(400, "malformed", f"this isn't a valid HTTP request: {fault:.200}").problem
+        found = problem(status, "malformed", f"this isn't a valid HTTP request: {fault:.200}").problem
         headers = header_lines({"Content-Type": "application/problem+json"})
-        self.respond(request, 400, headers, msgspec.json.encode(found) + b"\n")
+        self.respond(request, status, headers, msgspec.json.encode(found) + b"\n")
         self.close()
 
     # ------------------------------------------------------------ responses
 
-    def invite_body(self, request: Request) -> None:
-        """Ask for a body whose client waits to be asked. curl does so above 1 MB, and sends it after a second anyway."""
-        if request.expects_invitation and not request.is_complete and self.connected:
-            self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        request.expects_invitation = False
-
     def respond(self, request: Request, status: int, headers: bytes, body: bytes = b"") -> None:
         """Send a whole response; `headers` are from `header_lines`."""
-        head = _head(request, status, headers, len(body), self._now_ns())
+        head = self._unsent_head(request, status, headers, len(body))
         if self.connected:
             self._transport.write(head if request.method == "HEAD" else head + body)
 
     def begin(self, request: Request, status: int, headers: bytes, length: int) -> None:
         """Send the head of a response whose body follows through `write`."""
+        head = self._unsent_head(request, status, headers, length)
         if self.connected:
-            self._transport.write(_head(request, status, headers, length, self._now_ns()))
+            self._transport.write(head)
+
+    def _unsent_head(self, request: Request, status: int, headers: bytes, length: int) -> bytes:
+        head = _head(request, status, headers, length, self._now_ns())
+        self._has_responded, self._transport.is_new = True, False
+        if self._probed_bytes:
+            self._stop_probing()
+            head, self._probed_bytes = head[self._probed_bytes :], 0
+        return head
 
     async def write(self, piece: bytes) -> None:
         """Send a piece of a body, and wait while the client is behind. Raises ConnectionError."""
@@ -216,6 +338,13 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection at once, and drop what isn't sent yet."""
         self.connected = False
         self._transport.abort()
+
+
+def _is_urgent(request: Request) -> bool:
+    """Return whether a request without a key may be a signed webhook or a health check, and costs little to read."""
+    return request.method in {"POST", "OPTIONS"} and not any(
+        map(request.headers.__contains__, _COSTLY_HEADERS)
+    )
 
 
 def _head(request: Request, status: int, headers: bytes, length: int, now_ns: int) -> bytes:

@@ -6,7 +6,7 @@ A request over a limit is refused as early as possible: from its headers, before
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import functools
 import sys
 from collections.abc import Awaitable, Callable, Hashable
 from decimal import Decimal
@@ -16,7 +16,6 @@ from urllib.parse import unquote
 import msgspec
 
 from tallymark_api import limits
-from tallymark_api.counters import ApiCounters
 from tallymark_api.requests.large_responses import LongAnswers, Pieces
 from tallymark_api.requests.metric_cache import MetricCache
 from tallymark_api.requests.route import SIGNED, Answer, ApiContext, Call, Repeats, Route
@@ -29,6 +28,7 @@ from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.rules.access import EVERYTHING, Grants
 from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
+from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import ANYBODY, Guard
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.move_switch import Moving
@@ -42,18 +42,19 @@ class Executor:
 
     Args:
         connected: returns what the functions that answer work with, as soon as there is a gateway.
-        counters: of bytes in flight.
         guard: knows the callers.
         metrics: the metrics, for errors.
         kept: the answers to earlier requests.
         long_answers: the answers with many rows.
         moving: says when the cluster takes no requests.
+
+    Attributes:
+        requests: those in progress whose bodies have arrived.
     """
 
     def __init__(
         self,
         connected: Callable[[], Awaitable[ApiContext]],
-        counters: ApiCounters,
         guard: Guard,
         metrics: MetricCache,
         kept: KeptAnswers,
@@ -61,13 +62,22 @@ class Executor:
         moving: Moving,
     ) -> None:
         self._connected = connected
-        self._counters = counters
+        self.requests = Quota(
+            "requests in progress", count_max=limits.REQUESTS_MAX, size_max=limits.PENDING_BYTES_MAX
+        )
         self._guard = guard
         self._metrics = metrics
         self._kept = kept
         self._long_answers = long_answers
         self._moving = moving
-        self._signed_count = 0  # requests of `SIGNED` routes in progress
+
+    def identify(self, request: Request) -> None:
+        """Set the caller of a request."""
+        if (access := self._guard.access) is not None:
+            request.caller = access.identify(
+                request.headers.get("Authorization", "").partition(" ")[2].strip()
+            )
+            request.caller_id = access.caller_id(request.caller)
 
     async def answer(
         self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
@@ -91,14 +101,21 @@ class Executor:
         if len(key) > limits.KEY_BYTES_MAX:
             text = f"the Idempotency-Key has over {limits.KEY_BYTES_MAX} characters"
             raise problem(400, "invalid_argument", text)
-        body, document = b"", None
+        size = None  # of the request, once it counts for its caller's quota
         try:
+            body, document = b"", None
+            if route.body is None:
+                request.unread = None
+            elif request.is_complete and "Content-Encoding" not in headers:
+                body, request.unread = bytes(request.unread or b""), None
+                _check_size(route.bytes_max, len(body))
+            else:
+                body = await self._body(connection, request, route.bytes_max)
+                self.identify(request)  # the key may have been revoked meanwhile
+                grants, digest = self._caller(request)
+            self.requests.take(request.caller_id, request.held_bytes + len(body))
+            size = request.held_bytes + len(body)
             if route.body is not None:
-                if request.is_complete and "Content-Encoding" not in headers:
-                    body = self._arrived_body(request, route.bytes_max)
-                else:
-                    body = await self._body(connection, request, route.bytes_max)
-                    grants, digest = self._caller(request)  # the key may have been revoked meanwhile
                 document = checked.document(body, headers)
             call = Call(
                 path,
@@ -114,6 +131,7 @@ class Executor:
                 b"",
                 connection,
                 route.path,
+                request.caller_id,
             )
             if key and checked.repeats is Repeats.KEPT:
                 answer = await self._answer_once(context, request, route, call)
@@ -126,25 +144,24 @@ class Executor:
                 context.refused.note(context.now_ns(), route.path, problem_of(error))
             raise
         finally:
-            self._counters.pending_bytes -= len(body)
+            if size is not None:
+                self.requests.release(request.caller_id, size)
         return answer, call.caller if isinstance(answer.document, Pieces) else None
 
     async def _answer_signed(
         self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
     ) -> Answer:
-        """Answer a request that anybody may send. Few are read at once, so they can't use up the room for all bodies."""
-        if self._signed_count >= limits.SIGNED_AT_ONCE:
-            raise problem(429, "overloaded", "too many requests without a key are in progress")
-        self._signed_count += 1
-        body = b""
+        """Answer a request that anybody may send. The handler refuses a wrong signature without waiting for anything."""
+        params, filters = checked.params(request.query())
+        context = await self._connected()
+        body = await self._body(connection, request, checked.route.bytes_max)
+        size = request.held_bytes + len(body)
+        self.requests.take(request.caller_id, size)
         try:
-            params, filters = checked.params(request.query())
-            body = await self._body(connection, request, checked.route.bytes_max)
             call = Call(path, params, filters, body, None, request.headers)
-            return _encoded(await checked.route.handler(await self._connected(), call))
+            return _encoded(await checked.route.handler(context, call))
         finally:
-            self._signed_count -= 1
-            self._counters.pending_bytes -= len(body)
+            self.requests.release(request.caller_id, size)
 
     async def _answer_once(self, context: ApiContext, request: Request, route: Route, call: Call) -> Answer:
         """Execute a request, unless the answer to an earlier attempt was kept."""
@@ -161,7 +178,7 @@ class Executor:
             body = b"".join(answer.document) if isinstance(answer.document, Pieces) else answer.document
             return answer._replace(status=201 if made_before else answer.status, document=body)
 
-        return _encoded(await self._kept.answer(_identity(request, call), execute))
+        return _encoded(await self._kept.answer(_identity(request, call), execute, call.caller))
 
     async def _execute(self, context: ApiContext, request: Request, route: Route, call: Call) -> Answer:
         """Check who makes a request, and have its route's function answer it."""
@@ -189,43 +206,18 @@ class Executor:
                 await call.ends.pop().__aexit__(*sys.exc_info())
         return answer
 
-    def _arrived_body(self, request: Request, bytes_max: int) -> bytes:
-        """Return a body that has arrived and isn't compressed. The caller subtracts its length from the pending bytes."""
-        body = bytes(request.unread or b"")
-        self._check_length(bytes_max, len(body))
-        self._counters.pending_bytes += len(body)
-        request.unread = None
-        return body
-
     async def _body(self, connection: HttpConnection, request: Request, bytes_max: int) -> bytes:
-        """Wait for a body, and decompress it. The caller subtracts its length from the pending bytes."""
-        self._check_length(bytes_max, int(request.headers.get("Content-Length", "").lstrip("0") or 0))
-        connection.invite_body(request)
-        body, sent = bytearray(), 0
-
-        def on_read(size: int) -> None:
-            nonlocal sent
-            sent += size
-            self._check_length(bytes_max, 0, sent)
-            connection.control_flow()
-
+        """Wait for a body, unless its announced length shows that it would be refused."""
+        announced = int(request.headers.get("Content-Length", "").lstrip("0") or 0)
+        _check_size(bytes_max, announced)
+        self.requests.check(request.caller_id, announced)
         try:
-            async with (
-                asyncio.timeout(limits.BODY_SECONDS),
-                contextlib.aclosing(request.pieces(on_read)) as pieces,
-            ):
-                async for piece in pieces:
-                    body += piece
-                    self._counters.pending_bytes += len(piece)
-                    self._check_length(bytes_max, 0, len(body))
+            async with asyncio.timeout(limits.BODY_SECONDS):
+                return await connection.read_body(request, functools.partial(_check_size, bytes_max))
         except TimeoutError:
             raise problem(408, "timeout", f"the body took over {limits.BODY_SECONDS:.0f} s") from None
         except BodyError as error:
             raise problem(400, "malformed", f"the body can't be read: {error!s:.200}") from None
-        finally:
-            self._counters.pending_bytes -= len(body)
-        self._counters.pending_bytes += len(body)
-        return bytes(body)
 
     def _caller(self, request: Request) -> tuple[Grants, bytes]:
         """Return what the caller may do, and the digest of the caller's key."""
@@ -235,7 +227,7 @@ class Executor:
         kind, _, credential = request.headers.get("Authorization", "").partition(" ")
         if kind and kind.lower() != "bearer":
             raise problem(401, "not_allowed", "send a key as `Authorization: Bearer tm_…`")
-        caller = access.identify(credential.strip())
+        caller = request.caller
         try:
             return access.grants(caller), caller.digest
         except NotAllowedError as error:
@@ -249,11 +241,10 @@ class Executor:
             )
             raise problem(401, "not_allowed", advice) from None
 
-    def _check_length(self, bytes_max: int, announced: int, length: int = 0) -> None:
-        if max(announced, length) > bytes_max:
-            raise problem(413, "too_large", f"the body has over {bytes_max} bytes: send less at once")
-        if self._counters.pending_bytes + announced > limits.PENDING_BYTES_MAX:
-            raise problem(429, "overloaded", "too many request bytes are in flight")
+
+def _check_size(bytes_max: int, size: int) -> None:
+    if size > bytes_max:
+        raise problem(413, "too_large", f"the body has over {bytes_max} bytes: send less at once")
 
 
 async def _check_cluster(context: ApiContext, meant: str) -> None:

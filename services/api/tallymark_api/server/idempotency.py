@@ -6,6 +6,8 @@ callers, and from anyone who reads the coordinator's disk.
 
 Before a request is executed, a seed is stored in its slot: random bytes from which the request derives its ids and secrets. If
 the request is interrupted, a retry gets the same seed and finds what the first attempt created.
+
+A full slot drops the oldest response of the caller that has the most bytes in it, so one caller can't push out those of others.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import asyncio
 import hashlib
 import logging
 import zlib
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -25,6 +28,7 @@ from tallymark_api import limits
 from tallymark_api.requests.route import Answer
 from tallymark_documents.problems import ProblemError, problem_of
 from tallymark_protocol.errors import RemoteProtocolError, TallymarkError, UnavailableError
+from tallymark_runtime.admission.callers import CallerId
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, as_read
 from tallymark_runtime.system.clock import Clock
@@ -47,6 +51,7 @@ class _StoredResponse(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
     begun_ns: int
     sealed: bytes  # a `_Kept`
+    caller: bytes = b""  # a digest of the caller's id
 
 
 class _Slot(msgspec.Struct, frozen=True, array_like=True):
@@ -68,7 +73,10 @@ class _Kept(msgspec.Struct, frozen=True, array_like=True):
 class _Request:
     """A request, as its slot knows it."""
 
-    def __init__(self, identity: bytes) -> None:
+    def __init__(self, identity: bytes, caller: CallerId) -> None:
+        self.caller = hashlib.blake2b(
+            msgspec.msgpack.encode(caller), digest_size=8, person=b"caller"
+        ).digest()
         self.digest = hashlib.blake2b(identity, digest_size=_DIGEST_BYTES, person=b"digest").digest()
         slot = int.from_bytes(self.digest[:4], "little") % limits.KEPT_SLOTS
         self.slot = ANSWERS + b"%04d" % slot
@@ -99,18 +107,19 @@ class KeptAnswers:
         self._clock = clock
         self._under_way: dict[bytes, asyncio.Event] = {}
 
-    async def answer(self, identity: bytes, execute: Execute) -> Answer:
+    async def answer(self, identity: bytes, execute: Execute, caller: CallerId) -> Answer:
         """Execute a request, unless it was executed before; return its answer.
 
         Args:
             identity: what makes a request the same one: who sends it, its key, and its content.
             execute: takes the request's seed, and whether an earlier attempt may have done something.
+            caller: for whom the stored response counts.
 
         Raises:
             UnavailableError: the coordinator can't be reached, and nothing was done.
             (Otherwise what `execute` raises.)
         """
-        request = _Request(identity)
+        request = _Request(identity, caller)
         while (other := self._under_way.get(request.digest)) is not None:
             await other.wait()
         done = self._under_way[request.digest] = asyncio.Event()
@@ -162,7 +171,11 @@ class KeptAnswers:
             if after == before:
                 return None if after is None else (after, True)
             others = [entry for entry in slot.entries if entry.digest != request.digest]
-            own = [] if after is None else [_StoredResponse(request.digest, now_ns, request.sealed(after))]
+            own = (
+                []
+                if after is None
+                else [_StoredResponse(request.digest, now_ns, request.sealed(after), request.caller)]
+            )
             value = msgspec.msgpack.encode(_Slot(_with_room(own + others, now_ns)))
             condition = as_read(request.slot, item)
             if (await self._coordinator.txn([condition], [Put(request.slot, value)])).succeeded:
@@ -181,12 +194,13 @@ def _slot_of(item: KeyValue | None) -> _Slot:
 
 
 def _with_room(entries: list[_StoredResponse], now_ns: int) -> list[_StoredResponse]:
-    """Return the entries that a slot has room for, the newest first."""
-    found: list[_StoredResponse] = []
-    size = 0
-    for entry in entries:
-        size += len(entry.sealed)
-        if found and (size > limits.KEPT_SLOT_BYTES or now_ns - entry.begun_ns > limits.KEPT_SECONDS * 10**9):
-            break
-        found.append(entry)
+    """Return the entries that a slot has room for, the newest first. The first entry always stays."""
+    found = entries[:1] + [one for one in entries[1:] if now_ns - one.begun_ns <= limits.KEPT_SECONDS * 10**9]
+    sizes: Counter[bytes] = Counter()
+    for entry in found:
+        sizes[entry.caller] += len(entry.sealed)
+    while len(found) > 1 and sizes.total() > limits.KEPT_SLOT_BYTES:
+        dropped = max(reversed(found[1:]), key=lambda entry: sizes[entry.caller])
+        found.remove(dropped)
+        sizes[dropped.caller] -= len(dropped.sealed)
     return found

@@ -33,10 +33,12 @@ class Origins(NamedTuple):
         Raises:
             ProblemError: the request names another host, or comes from a page that may not make it.
         """
-        host = request.headers.get("Host", "")
-        name = _name_to_check(host)
-        if name is not None and name not in self.hosts:
-            text = f"this server has no name {name!r:.100}: allow the name with the setting api_hosts"
+        host = request.headers.get("Host")  # only HTTP/1.0 may lack it, which no browser speaks
+        if host is not None and not self._is_own(host):
+            text = (
+                f"this server has no name {_name_to_check(host)!r:.100}: allow the name with the setting api_hosts. "
+                "A proxy must pass the client's Host header on"
+            )
             raise problem(403, "foreign_host", text)
         origin = request.headers.get("Origin")
         if origin is not None and origin in self.sites:
@@ -50,9 +52,20 @@ class Origins(NamedTuple):
         # A browser sends no origin with what a page embeds, but says whose page that is.
         if request.headers.get("Sec-Fetch-Site") in _FOREIGN_SITES:
             raise problem(403, "foreign_origin", "requests from pages of other sites are refused")
-        if origin is not None and origin.partition("://")[2] != host:
-            raise problem(403, "foreign_origin", f"requests from {origin!r:.100} are refused")
-        return {}
+        if origin is None or (authority := origin.partition("://")[2]) == host:
+            return {}
+        # A proxy may have replaced `Host`. The browser then vouches that the page is from the address that it has called.
+        if request.headers.get("Sec-Fetch-Site") == "same-origin" and self._is_own(authority):
+            return {}
+        text = (
+            f"requests from {origin!r:.100} are refused. If that is a proxy in front of this server, have it "
+            "pass the client's Host header on, and add the name to the setting api_hosts"
+        )
+        raise problem(403, "foreign_origin", text)
+
+    def _is_own(self, host: str) -> bool:
+        name = _name_to_check(host)
+        return name is None or name in self.hosts
 
 
 @functools.lru_cache(maxsize=256)  # a client says the same in every request

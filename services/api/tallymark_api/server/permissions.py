@@ -32,6 +32,8 @@ def check_rights(grants: Grants, permit: Permit) -> None:
     check_right(grants, *permit.rights)
     if grants.is_customer and not permit.for_customers:
         raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+    if permit.also is not None:
+        permit.also(grants)
 
 
 async def read_and_check(context: ApiContext, call: Call, permit: Permit) -> Call:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 from urllib.parse import unquote, unquote_plus
 
 from multidict import CIMultiDict
 
 from tallymark_framing.turns import Turns
+from tallymark_protocol.errors import BackpressureError
+from tallymark_runtime.admission.callers import OPEN_CALLERS
+from tallymark_runtime.auth.access import ANYBODY
 
 _PACKED_BYTES: Final = 16 * 1024  # that are given to zlib at once: it copies what follows each gzip member
-_UNPACKED_BYTES: Final = 256 * 1024  # that are taken from zlib at once
+_UNPACKED_BYTES: Final = 64 * 1024  # that are taken from zlib at once
+_INFLATER_BYTES: Final = 128 * 1024  # the memory of these pieces, and of zlib
 _UNSUPPORTED: Final = frozenset({"br", "zstd"})
 _SUPPORTED: Final = frozenset({"gzip", "deflate"})  # other values of `Content-Encoding` compress nothing
 
@@ -34,14 +38,23 @@ class Request:
         unread: the bytes of the body that have arrived and aren't read yet; None once the body is discarded.
         is_complete: whether the whole body has arrived.
         fault: why the rest of the body will never arrive; "" if it may.
+        eviction: why the body was dropped to make room; "" if it wasn't.
+        held_bytes: the memory of the head, and of the body while `read` runs.
+        caller: what the request's credential has proved.
+        caller_id: for whom the request counts.
     """
 
     __slots__ = (
         "_arrival",
+        "_body",
+        "caller",
+        "caller_id",
+        "eviction",
         "expects_invitation",
         "fault",
         "finishes",
         "headers",
+        "held_bytes",
         "is_complete",
         "is_http_1_0",
         "keeps_alive",
@@ -66,6 +79,11 @@ class Request:
         self.unread: bytearray | None = bytearray()
         self.is_complete = False
         self.fault = ""
+        self.eviction = ""
+        self.held_bytes = 0
+        self.caller = ANYBODY
+        self.caller_id = OPEN_CALLERS
+        self._body = bytearray()  # what `read` has so far
         self._arrival: asyncio.Future[None] | None = None
 
     @property
@@ -88,6 +106,12 @@ class Request:
             return [(unquote_plus(name), unquote_plus(value)) for name, value in pairs]
         return pairs
 
+    def evict(self, reason: str) -> None:
+        """Drop the body, and tell its reader why."""
+        self.eviction, self.unread = reason, None
+        self._body, self.held_bytes = bytearray(), 0
+        self.wake_reader()
+
     def wake_reader(self) -> None:
         """Tell the task that waits for the body that `unread`, `is_complete` or `fault` has changed."""
         if self._arrival is not None and not self._arrival.done():
@@ -98,31 +122,53 @@ class Request:
         self._arrival = asyncio.get_running_loop().create_future()
         await self._arrival
 
-    async def pieces(self, on_read: Callable[[int], None]) -> AsyncGenerator[bytes, None]:
-        """Yield the body in pieces, decompressed. `on_read` gets the size of each piece as it was sent.
+    async def read(self, on_progress: Callable[[int], None]) -> bytes:
+        """Wait for the body, and decompress it. `on_progress` gets its size so far: as sent or decompressed, whichever is more.
 
         Raises:
             BodyError: the body is malformed.
+            BackpressureError: the body was dropped to make room.
         """
         encoding = self.headers.get("Content-Encoding", "").lower()
         if encoding in _UNSUPPORTED:
             raise BodyError(f"the Content-Encoding {encoding} isn't supported: use gzip")
         inflater = _Inflater(encoding) if encoding in _SUPPORTED else None
-        turns = Turns()
-        while self.unread or not self.is_complete:
+        turns, sent, head_bytes = Turns(), 0, self.held_bytes
+        try:
+            while (unread := await self._next_bytes()) is not None:
+                if inflater is None:
+                    self._body += unread
+                    unread.clear()
+                    self.held_bytes = head_bytes + len(self._body)
+                    on_progress(len(self._body))
+                    continue
+                packed = bytes(unread[:_PACKED_BYTES])
+                del unread[:_PACKED_BYTES]
+                sent += len(packed)
+                for piece in inflater.inflate(packed):
+                    self._body += piece
+                    self.held_bytes = head_bytes + _INFLATER_BYTES + len(self._body)
+                    on_progress(max(sent, len(self._body)))
+                    await turns.step()
+                    if self.eviction:
+                        break
+            if inflater is not None and inflater.is_within_stream:
+                raise BodyError(f"the {encoding} data ends early")
+            return bytes(self._body)
+        finally:
+            self._body, self.held_bytes = bytearray(), head_bytes
+
+    async def _next_bytes(self) -> bytearray | None:
+        """Return `unread` once it has bytes; None at the body's end."""
+        while not self.eviction:
+            if self.is_complete and not self.unread:
+                return None
             if self.fault:
                 raise BodyError(self.fault)
-            if not self.unread:
-                await self.arrival()
-                continue
-            sent = bytes(self.unread)
-            self.unread.clear()
-            on_read(len(sent))
-            for piece in (sent,) if inflater is None else inflater.inflate(sent):
-                yield piece
-                await turns.step()
-        if inflater is not None and inflater.is_within_stream:
-            raise BodyError(f"the {encoding} data ends early")
+            if self.unread:
+                return self.unread
+            await self.arrival()
+        raise BackpressureError(self.eviction)
 
 
 class _Inflater:
@@ -139,22 +185,20 @@ class _Inflater:
 
     def inflate(self, packed: bytes) -> Iterator[bytes]:
         """Yield what the next bytes of the body decompress to. Raises BodyError."""
-        for at in range(0, len(packed), _PACKED_BYTES):
-            rest = packed[at : at + _PACKED_BYTES]
-            has_more = True
-            while has_more:
-                stream = self._stream = self._stream or zlib.decompressobj(self._window_bits(rest[0]))
-                try:
-                    piece = stream.decompress(rest, _UNPACKED_BYTES)
-                except zlib.error as error:
-                    raise BodyError(f"it isn't valid {self._encoding} data: {error}") from None
-                if stream.eof:  # another gzip member may follow
-                    rest, self._stream = stream.unused_data, None
-                    has_more = bool(rest)
-                else:
-                    rest = stream.unconsumed_tail
-                    has_more = bool(rest) or len(piece) == _UNPACKED_BYTES
-                yield piece
+        rest, has_more = packed, True
+        while has_more:
+            stream = self._stream = self._stream or zlib.decompressobj(self._window_bits(rest[0]))
+            try:
+                piece = stream.decompress(rest, _UNPACKED_BYTES)
+            except zlib.error as error:
+                raise BodyError(f"it isn't valid {self._encoding} data: {error}") from None
+            if stream.eof:  # another gzip member may follow
+                rest, self._stream = stream.unused_data, None
+                has_more = bool(rest)
+            else:
+                rest = stream.unconsumed_tail
+                has_more = bool(rest) or len(piece) == _UNPACKED_BYTES
+            yield piece
 
     def _window_bits(self, first_byte: int) -> int:
         if self._encoding == "gzip":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from typing import Final
 
@@ -14,10 +15,16 @@ from tallymark_api.server.request import Request
 # The parser buffers a header's name and value, and skips chunk extensions, without a callback.
 _SILENT_BYTES_MAX: Final = 2 * limits.LINE_BYTES_MAX + 64
 _TOO_LONG: Final = f"a line has over {limits.LINE_BYTES_MAX} bytes"
+_URL: Final = re.compile(r"[^/]*//(?P<host>[^/?]*)/?(?P<path>.*)")
+_MEMORY_PER_BYTE: Final = 4  # of a head: one character outside ASCII can make Python store a text that wide
 
 
 class _Malformed(Exception):
     """Ends the parser from one of its callbacks."""
+
+    def __init__(self, fault: str, status: int = 400) -> None:
+        super().__init__(fault)
+        self.status = status
 
 
 class RequestParser:
@@ -27,18 +34,36 @@ class RequestParser:
         requests: those whose heads have arrived, for the connection to take.
         incomplete: the request whose body is arriving.
         fault: why the bytes are no valid request; "" if they are. Nothing is parsed after a fault.
+        fault_status: the status of the response that reports the fault.
     """
 
-    __slots__ = ("_headers", "_parser", "_silent_bytes", "_target", "fault", "incomplete", "requests")
+    __slots__ = (
+        "_head_bytes",
+        "_headers",
+        "_parser",
+        "_silent_bytes",
+        "_target",
+        "fault",
+        "fault_status",
+        "incomplete",
+        "requests",
+    )
 
     def __init__(self) -> None:
         self.requests: deque[Request] = deque()
         self.incomplete: Request | None = None
         self.fault = ""
+        self.fault_status = 400
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         self._target = b""
         self._headers: CIMultiDict[str] = CIMultiDict()
         self._silent_bytes = 0  # since the last callback
+        self._head_bytes = 0  # of `_target` and `_headers`
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of an unfinished head."""
+        return self._silent_bytes + _MEMORY_PER_BYTE * self._head_bytes
 
     def feed(self, data: bytes) -> None:
         """Parse the connection's next bytes."""
@@ -52,18 +77,24 @@ class RequestParser:
             except httptools.HttpParserInvalidURLError as error:
                 self.stop(f"{error}: percent-encode spaces and characters that aren't ASCII")
             except httptools.HttpParserError as error:
-                self.stop(str(error.__context__ if isinstance(error.__context__, _Malformed) else error))
+                cause = error.__context__
+                self.stop(*((str(cause), cause.status) if isinstance(cause, _Malformed) else (str(error),)))
             if self._silent_bytes > _SILENT_BYTES_MAX:
-                self.stop(_TOO_LONG)
+                self.stop(_TOO_LONG, 431)
             return
 
-    def stop(self, fault: str) -> None:
+    def stop(self, fault: str, status: int = 400) -> None:
         """Parse nothing more, and tell the reader of an incomplete body why."""
-        self.fault = self.fault or fault
+        if not self.fault:
+            self.fault, self.fault_status = fault, status
         self._parser = None
+        self._forget_head()
         if (request := self.incomplete) is not None:
             request.fault, request.keeps_alive = self.fault, False
             request.wake_reader()
+
+    def _forget_head(self) -> None:
+        self._target, self._headers, self._head_bytes = b"", CIMultiDict(), 0
 
     def _without_upgrade(self, parser: httptools.HttpRequestParser) -> bytes:
         """Start a new parser, and return the head of a request without its offer of another protocol.
@@ -71,7 +102,8 @@ class RequestParser:
         Java's client offers HTTP/2 with every first request, and llhttp skips the body of such a request.
         """
         headers, target = self._headers, self._target
-        self._parser, self._target, self._headers = httptools.HttpRequestParser(self), b"", CIMultiDict()
+        self._parser = httptools.HttpRequestParser(self)
+        self._forget_head()
         lines = "".join(
             f"{name}: {value}\r\n" for name, value in headers.items() if name.lower() != "upgrade"
         )
@@ -82,18 +114,23 @@ class RequestParser:
         """Take a part of the target."""
         self._target += part
         self._silent_bytes = 0
-        if len(self._target) > limits.LINE_BYTES_MAX:
-            raise _Malformed(_TOO_LONG)
+        self._head_bytes = len(self._target)
+        if self._head_bytes > limits.LINE_BYTES_MAX:
+            raise _Malformed(f"the URL has over {limits.LINE_BYTES_MAX} bytes", 414)
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Take a header. Trailers, which follow a chunked body, are ignored."""
         if self.incomplete is not None:
             return
         self._silent_bytes = 0
-        if len(name) + len(value) > limits.LINE_BYTES_MAX:
-            raise _Malformed(_TOO_LONG)
+        size = len(name) + len(value)
+        self._head_bytes += size
+        if size > limits.LINE_BYTES_MAX:
+            raise _Malformed(_TOO_LONG, 431)
+        if self._head_bytes > limits.HEAD_BYTES_MAX:
+            raise _Malformed(f"the headers have over {limits.HEAD_BYTES_MAX} bytes", 431)
         if len(self._headers) >= limits.HEADERS_MAX:
-            raise _Malformed(f"there are over {limits.HEADERS_MAX} headers")
+            raise _Malformed(f"there are over {limits.HEADERS_MAX} headers", 431)
         self._headers.add(name.decode("latin-1"), value.rstrip(b" \t").decode("utf-8", "surrogateescape"))
 
     def on_headers_complete(self) -> None:
@@ -105,16 +142,23 @@ class RequestParser:
             raise _Malformed(f"{method} of HTTP/{version} isn't supported")
         if parser.should_upgrade():
             return
-        if len(headers.getall("Host", ())) > 1:
-            raise _Malformed("there are two Host headers")
+        is_http_1_0, keeps_alive = version == "1.0", parser.should_keep_alive()
+        hosts = len(headers.getall("Host", ()))
+        if hosts != 1 and (hosts or not is_http_1_0):  # RFC 9112, 3.2
+            raise _Malformed("there are two Host headers" if hosts else "HTTP/1.1 needs a Host header")
+        if "Transfer-Encoding" in headers:  # RFC 9112, 6.1
+            if ",".join(headers.getall("Transfer-Encoding")).lower() != "chunked":
+                raise _Malformed("the only Transfer-Encoding is chunked; compress with Content-Encoding", 501)
+            keeps_alive &= not is_http_1_0  # a proxy of that version may see the body's end elsewhere
         target = self._target.decode("utf-8", "surrogateescape").partition("#")[0]
-        if not target.startswith("/"):  # as a proxy gets it: with a scheme and a host
-            target = "/" + target.partition("://")[2].partition("/")[2]
-        self.incomplete = Request(
-            method, target, headers, is_http_1_0=version == "1.0", keeps_alive=parser.should_keep_alive()
+        if not target.startswith("/"):
+            target = _path_of(target, headers)
+        request = self.incomplete = Request(
+            method, target, headers, is_http_1_0=is_http_1_0, keeps_alive=keeps_alive
         )
-        self.requests.append(self.incomplete)
-        self._target, self._headers = b"", CIMultiDict()
+        request.held_bytes = _MEMORY_PER_BYTE * self._head_bytes
+        self.requests.append(request)
+        self._target, self._headers, self._head_bytes = b"", CIMultiDict(), 0
 
     def on_body(self, part: bytes) -> None:
         """Take a part of the body."""
@@ -129,3 +173,11 @@ class RequestParser:
         if (request := self.incomplete) is not None:
             self.incomplete, request.is_complete = None, True
             request.wake_reader()
+
+
+def _path_of(target: str, headers: CIMultiDict[str]) -> str:
+    """Return the path and query of `*`, or of a URL as a proxy gets it. The URL's host replaces `Host` (RFC 9112, 3.2.2)."""
+    if (url := _URL.fullmatch(target)) is None:
+        return "/"
+    headers["Host"] = url["host"]
+    return "/" + url["path"]

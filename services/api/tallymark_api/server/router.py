@@ -23,7 +23,8 @@ class Router:
         Raises:
             ProblemError: there is no such route. `headers` then has those of the response.
         """
-        if (literal := self._literal.get((request.method, request.raw_path))) is not None:
+        method = "GET" if request.method == "HEAD" else request.method
+        if (literal := self._literal.get((method, request.raw_path))) is not None:
             return literal, {}
         parts = request.raw_path.split("/")
         allowed = []
@@ -31,11 +32,11 @@ class Router:
             path = checked.match(parts)
             if path is None:
                 continue
-            if checked.route.method == request.method:
+            if checked.route.method == method:
                 if not path:
-                    self._literal[request.method, request.raw_path] = checked
+                    self._literal[method, request.raw_path] = checked
                 return checked, path
-            allowed.append(checked.route.method)
+            allowed += ["GET", "HEAD"] if checked.route.method == "GET" else [checked.route.method]
         if not allowed:
             raise problem(404, "not_found", f"there is no path {request.path!r:.100}: see /docs")
         headers["Allow"] = ", ".join(allowed)

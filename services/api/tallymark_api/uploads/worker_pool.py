@@ -19,6 +19,9 @@ from tallymark_api import limits
 from tallymark_api.uploads.messages import LENGTH, Failed, Message, decoded, encoded
 from tallymark_documents.problems import ProblemError, problem
 from tallymark_protocol.errors import BackpressureError, UnavailableError
+from tallymark_runtime.admission.callers import CallerId, CallerKind
+from tallymark_runtime.admission.fair_semaphore import FairSemaphore
+from tallymark_runtime.admission.quotas import Quota
 
 _log = logging.getLogger(__name__)
 
@@ -76,35 +79,32 @@ class FileReaders:
     """Starts processes that read files, a few at a time. Use it on one event loop, and close it at the end."""
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(limits.FILE_PLACES)
-        self._turn = asyncio.Lock()  # held by the request that waits for its places
-        self._waiting = 0  # requests that wait for a free slot
+        # A key has one file read at a time. Where no key is required, all callers are one, and have all places.
+        self._places: FairSemaphore[CallerId] = FairSemaphore(
+            limits.FILE_PLACES, lambda caller, held: not held or caller.kind is not CallerKind.KEY
+        )
+        self._waiting = Quota("files waiting to be read", count_max=limits.FILES_WAITING_MAX, size_max=0)
         self._program: subprocess.Popen[bytes] | None = None  # forks for each file
         self._control: socket.socket | None = None
 
     @contextlib.asynccontextmanager
-    async def reader(self, file: bytes) -> AsyncIterator[FileReader]:
+    async def reader(self, file: bytes, caller: CallerId) -> AsyncIterator[FileReader]:
         """Return a process for a file, which ends with the block.
 
         Raises:
             BackpressureError: others have too many files read.
         """
-        if self._waiting >= limits.FILES_WAITING_MAX:
-            raise BackpressureError("too many files are waiting to be read")
         is_large = len(file) > limits.WORKBOOK_BYTES and file.startswith(_WORKBOOKS)
         places = limits.FILE_PLACES if is_large else 1
-        taken = 0
+        self._waiting.take(caller, 0)
         try:
-            self._waiting += 1
-            try:
-                async with asyncio.timeout(limits.FILE_WAIT_SECONDS), self._turn:
-                    while taken < places:
-                        await self._places.acquire()
-                        taken += 1
-            except TimeoutError:
-                raise BackpressureError("other files take too long to be read") from None
-            finally:
-                self._waiting -= 1
+            async with asyncio.timeout(limits.FILE_WAIT_SECONDS):
+                await self._places.acquire(caller, places)
+        except TimeoutError:
+            raise BackpressureError("other files take too long to be read") from None
+        finally:
+            self._waiting.release(caller, 0)
+        try:
             talk, life = self._forked(places)
             try:
                 reader, writer = await asyncio.open_connection(sock=talk)
@@ -115,8 +115,7 @@ class FileReaders:
             finally:
                 os.close(life)
         finally:
-            for _ in range(taken):
-                self._places.release()
+            self._places.release(caller, places)
 
     def _forked(self, places: int) -> tuple[socket.socket, int]:
         """Have the program fork; return the socket for messages, and the descriptor whose closing ends the new process."""
