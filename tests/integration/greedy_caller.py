@@ -1,0 +1,213 @@
+"""A program that takes as much of one of a test server's resources as it can, until it is killed.
+
+Usage: greedy_caller.py GREED CREDENTIAL ADDRESSES, where ADDRESSES is JSON. It prints a line once it has begun.
+"""
+
+import asyncio
+import contextlib
+import gzip
+import itertools
+import json
+import resource
+import struct
+import sys
+import time
+import zlib
+from typing import NamedTuple
+
+import h2.connection
+import uvloop
+
+from tallymark_framing.addresses import split_address
+from tallymark_protocol.chunks.events import prepare_columns, seal
+from tallymark_protocol.messages import (
+    PROTOCOL_VERSION,
+    AlertsFetch,
+    FrameType,
+    Hello,
+    MetricList,
+    QueryRealtime,
+)
+from tallymark_protocol.wire.codec import encode
+from tallymark_protocol.wire.frames import HEADER
+
+ACCOUNT = 7  # of the caller's token
+MANY = 5_000  # connections: more than the server may have files
+CONNECTIONS_PER_SECOND = 1_000
+_ids = itertools.count(1)
+
+
+class Greed(NamedTuple):
+    """What each connection sends at first, and what it then sends for ever. A closed connection is opened again."""
+
+    port: str
+    connections: int
+    first: bytes = b""
+    more: object = None  # a function that returns bytes
+    reads: bool = True
+
+
+def head(line, credential, *headers):
+    lines = [f"{line} HTTP/1.1", "Host: localhost", *headers]
+    return "\r\n".join(
+        [*lines, *([f"Authorization: Bearer {credential}"] if credential else []), "", ""]
+    ).encode()
+
+
+def whole(line, credential, body, *headers):
+    return head(line, credential, f"Content-Length: {len(body)}", *headers) + body
+
+
+def frame(kind, body, missing=0):
+    return (
+        HEADER.pack(len(body) + missing, kind, 0, 0, 0 if kind == FrameType.HELLO else next(_ids), 0) + body
+    )
+
+
+def calls(call, count):
+    frames = b"".join(frame(FrameType.CALL, encode(call)) for _ in range(count))
+    return lambda: frames
+
+
+def chunks(count):
+    """Return a function that makes a frame with new events."""
+    body, producer = prepare_columns("calls", [ACCOUNT] * count).bodies[0], itertools.count(time.time_ns())
+    return lambda: frame(
+        FrameType.INGEST, seal(body, producer_id=next(producer), sequence=1, first_sent_ns=time.time_ns())
+    )
+
+
+def grpc(method, streams, message):
+    connection = h2.connection.H2Connection()
+    connection.initiate_connection()
+    headers = [(":method", "POST"), (":scheme", "http"), (":authority", "localhost")]
+    headers += [
+        (":path", f"/grpc.health.v1.Health/{method}"),
+        ("te", "trailers"),
+        ("content-type", "application/grpc"),
+    ]
+    for stream in range(1, 2 * streams, 2):
+        connection.send_headers(stream, headers)
+        connection.send_data(stream, message, end_stream=method == "Watch")
+    return connection.data_to_send()
+
+
+def greeds(credential):
+    """Return functions that make the greeds, by name."""
+    hello = frame(FrameType.HELLO, encode(Hello(1, PROTOCOL_VERSION, credential=credential)))
+    usage = head(f"GET /v1/usage?account={ACCOUNT}&metric=calls&by=hour&period=month", credential)
+    is_key = credential.startswith("tm_")
+    # The route with the largest body that the caller may send.
+    upload = "POST /v1/events" if is_key else "PUT /v1/caps" if credential else "POST /v1/stripe/webhook"
+    size = 2**24 if is_key else 2**20 if credential else 2**18
+    events = json.dumps([{"account": ACCOUNT, "metric": "calls"}] * 20_000).encode()
+    one = b'{"account": 7, "metric": "calls"}'
+    rows = b"customer,at,calls\n" + b"7,2026-01-01,5\n" * 100_000
+    large_head = b"GET / HTTP/1.1\r\n" + ("X: 😀" + "a" * 8_000 + "\r\n").encode() * 7
+    packer = zlib.compressobj(wbits=31)
+    bomb = packer.compress(bytes(size)) + packer.flush(zlib.Z_SYNC_FLUSH)
+    gzipped = "Content-Encoding: gzip"
+    data = b"\x00\x40\x00\x00\x00\x00\x00\x00\x01" + bytes(2**14)  # a DATA frame of stream 1
+    everybody = AlertsFetch(account_ids=list(range(1_000)), since={}, wait_ms=30_000)
+
+    def forever(piece):
+        return lambda: piece
+
+    return {
+        "HTTP connections": lambda: Greed(
+            "api", MANY, head("GET /v1/rights", credential) if credential else b""
+        ),
+        "HTTP heads": lambda: Greed("api", MANY, head("GET /v1/rights", credential) + large_head),
+        "HTTP bodies": lambda: Greed("api", 600, whole(upload, credential, bytes(size))[:-1]),
+        "HTTP compressed bodies": lambda: Greed(
+            "api", 1_000, whole(upload, credential, bomb + b" ", gzipped)[:-1]
+        ),
+        "HTTP chunks": lambda: Greed(
+            "api",
+            300,
+            head(upload, credential, "Transfer-Encoding: chunked"),
+            forever(b"1\r\n \r\n" * 40_000),
+        ),
+        "HTTP reads": lambda: Greed("api", 1_500, b"", forever(usage * 100)),
+        "HTTP events": lambda: Greed(
+            "api", 1_500, b"", forever(whole("POST /v1/events", credential, one) * 100)
+        ),
+        "HTTP batches": lambda: Greed(
+            "api", 200, b"", forever(whole("POST /v1/events", credential, gzip.compress(events), gzipped))
+        ),
+        "HTTP unread responses": lambda: Greed(
+            "api", 2_000, head("GET /openapi.json", credential) * 50, reads=False
+        ),
+        "uploads": lambda: Greed(
+            "api", 100, b"", forever(whole("POST /v1/files?metric=calls&value=calls", credential, rows))
+        ),
+        "SDK connections": lambda: Greed("gateway", MANY, hello),
+        "SDK frames": lambda: Greed(
+            "gateway", 300, hello, forever(frame(FrameType.CALL, bytes(2**22 - 1), 1))
+        ),
+        "SDK pings": lambda: Greed("gateway", 300, hello, forever(frame(FrameType.PING, b"") * 16_000)),
+        "SDK calls": lambda: Greed("gateway", 300, hello, calls(MetricList(), 256)),
+        "SDK queries": lambda: Greed("query", 300, hello, calls(QueryRealtime(ACCOUNT, "calls"), 256)),
+        "SDK unread responses": lambda: Greed("gateway", 1_000, hello, calls(MetricList(), 256), reads=False),
+        "SDK events": lambda: Greed("gateway", 100, hello, chunks(1)),
+        "SDK batches": lambda: Greed("gateway", 100, hello, chunks(100_000)),
+        "subscribers": lambda: Greed("alerts", 100, hello, calls(everybody, 100)),
+        "the store's port": lambda: Greed("store", MANY, hello),
+        "gRPC connections": lambda: Greed("grpc", MANY),
+        "gRPC watchers": lambda: Greed("grpc", 300, grpc("Watch", 100, bytes(5))),
+        "gRPC messages": lambda: Greed(
+            "grpc", 300, grpc("Check", 1, struct.pack(">?I", 0, 2**31)), forever(data * 16)
+        ),
+        "telemetry connections": lambda: Greed("telemetry", MANY),
+        "telemetry scrapes": lambda: Greed("telemetry", 500, head("GET /metrics", "")),
+    }
+
+
+async def _discard(reader):
+    while await reader.read(2**20):
+        pass
+
+
+async def _send(greed, writer):
+    while greed.more is not None:
+        writer.write(greed.more())
+        await writer.drain()
+        await asyncio.sleep(0)
+
+
+async def _keep(greed, address, begun, number):
+    await asyncio.sleep(number / CONNECTIONS_PER_SECOND)
+    while True:
+        with contextlib.suppress(OSError, ExceptionGroup):
+            reader, writer = await asyncio.open_connection(
+                *split_address(address), limit=2**20 if greed.reads else 1
+            )
+            try:
+                writer.write(greed.first)
+                begun.set()
+                if greed.port in {"gateway", "query", "alerts", "store"}:
+                    await reader.read(1)  # nothing may follow a HELLO before its answer
+                async with asyncio.TaskGroup() as group:
+                    sending = group.create_task(_send(greed, writer))
+                    await (_discard(reader) if greed.reads else writer.wait_closed())
+                    sending.cancel()
+            finally:
+                writer.transport.abort()
+        begun.set()
+        await asyncio.sleep(greed.connections / CONNECTIONS_PER_SECOND)
+
+
+async def _main(name, credential, addresses):
+    greed = greeds(credential)[name]()
+    address = json.loads(addresses)[greed.port]
+    begun = [asyncio.Event() for _ in range(greed.connections)]
+    tasks = [asyncio.create_task(_keep(greed, address, event, number)) for number, event in enumerate(begun)]
+    for event in begun:
+        await event.wait()
+    print("begun", flush=True)
+    await asyncio.gather(*tasks)
+
+
+if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    uvloop.run(_main(*sys.argv[1:]))
