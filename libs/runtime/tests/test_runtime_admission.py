@@ -284,7 +284,7 @@ async def iterations_until(condition):
 
 async def test_a_caller_waits_as_long_as_it_has_overspent_and_nobody_else_waits(admission):
     greedy, same_key, other = (Client(admission, caller) for caller in (SHOP, SHOP, CRON))
-    greedy.read_s = KEY_SLICE_S + 9.5 * SLICE_S
+    greedy.read_s = 10.5 * KEY_SLICE_S
     greedy.send(b"x")
     same_key.send(b"a")
     same_key.send(b"b")
@@ -327,7 +327,20 @@ async def test_the_steps_of_a_callers_requests_wait_for_its_slice(admission):
         await asyncio.sleep(0)
         most = max(most, len(steps) - before)
     assert len(steps) == 2 * 28
-    assert most <= 9
+    assert most <= 17
+
+
+@pytest.mark.parametrize(("is_alone", "iterations"), [(True, 1), (False, 4)])
+async def test_a_key_with_a_backlog_gets_short_slices_only_beside_other_callers(
+    admission, is_alone, iterations
+):
+    greedy, same_key = Client(admission, SHOP), Client(admission, SHOP)
+    if not is_alone:
+        await Client(admission, CRON).connection.create_task(asyncio.sleep(0))
+    greedy.read_s = 2 * KEY_SLICE_S - SLICE_S / 2
+    greedy.send(b"x")
+    same_key.send(b"y")
+    assert await iterations_until(lambda: same_key.received) == iterations
 
 
 async def test_a_suspended_key_isnt_read_from_even_on_a_new_connection(admission):

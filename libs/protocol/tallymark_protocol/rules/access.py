@@ -145,6 +145,8 @@ class Right(enum.Enum):
     CREDIT = "credit"  # grants
     ADMIN = "admin"  # keys and the cluster
 
+    __hash__ = object.__hash__  # `Enum` hashes in Python, and every request looks several rights up
+
 
 class Grants(NamedTuple):
     """What a caller may do."""

@@ -26,7 +26,6 @@ _log = logging.getLogger(__name__)
 
 _MIB: Final = 1024 * 1024
 KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
-_REQUEST_S: Final = 0.000_1  # charged for each task, for the work that other roles do for it
 _READ_BYTES_MAX: Final = 16 * 1024  # passed on at once, for tokens and anonymous callers
 _RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
 _RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
@@ -232,6 +231,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self.scheduler = admission.scheduler
         self._admission = admission
         self._loop = asyncio.get_running_loop()
+        self._clock = self._loop.time
         self._new_protocol = new_protocol
         self._protocol: Any = _NOBODY  # a `ServedProtocol` from the handshake to the end
         self._socket: asyncio.Transport | None = None  # None until the handshake is done
@@ -279,8 +279,9 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
     def create_task(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a request in a task, within the caller's time slices."""
         if self._usage.is_limited:
-            self.charge(_REQUEST_S)
-            request = SlicedCoroutine(request, self, self._loop.time)
+            if self.scheduler.last is not self._usage:
+                self.scheduler.switch_to(self._usage)
+            request = SlicedCoroutine(request, self, self._clock)
         return self._loop.create_task(request)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
@@ -319,11 +320,17 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             usage.connections.move_to_end(self)
             if self._buffer_bytes:
                 usage.buffering.move_to_end(self)
-        if usage.is_limited or self._undelivered:
+        if self._undelivered or (
+            usage.is_limited
+            and (len(data) > _READ_BYTES_MAX or not usage.is_available or usage.suspended is not None)
+        ):
             self._undelivered += data
             self._deliver()
-        else:
-            self._protocol.data_received(data)
+            return
+        began = self._clock()
+        self._protocol.data_received(data)
+        if spent_s := self._clock() - began:
+            self.charge(spent_s)
 
     def eof_received(self) -> bool | None:
         """Pass the end of the input on, after all data."""
@@ -351,7 +358,6 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     def _deliver(self) -> None:
         """Pass data on while the caller has time, and leave the rest for its next slice."""
-        clock = self._loop.time
         while self._undelivered and not self._is_paused:
             usage = self._usage
             if not usage.is_available or usage.suspended is not None:
@@ -362,9 +368,9 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
                 self._undelivered = b""
             else:
                 data, self._undelivered = data[:most], data[most:]
-            began = clock()
+            began = self._clock()
             self._protocol.data_received(data)
-            if spent_s := clock() - began:
+            if spent_s := self._clock() - began:
                 self.charge(spent_s)
             if self._undelivered and self.is_closing():
                 self._undelivered = b""

@@ -41,10 +41,23 @@ class Quota:
         self._subject = subject
         self._count_max = count_max
         self._size_max = size_max
+        # Up to these totals, no caller can exceed its fraction.
+        self._count_safe, self._size_safe = (
+            int(most * min(FRACTIONS.values())) for most in (count_max, size_max)
+        )
         self._used: dict[CallerId, tuple[int, int]] = {}  # count and size, of callers with a request
 
-    def check(self, caller: CallerId, size: int) -> tuple[int, int]:
-        """Return a caller's count and size with one more request. Raises BackpressureError if that is too much."""
+    def take(self, caller: CallerId, size: int) -> None:
+        """Count a request. Raises BackpressureError if it is too much for its caller, or for all."""
+        own_count, own_size = self._used.get(caller, _NOTHING)
+        total_count, total_size = self.count + 1, self.size + size
+        if total_count > self._count_safe or total_size > self._size_safe:
+            self.check(caller, size)
+        self._used[caller] = own_count + 1, own_size + size
+        self.count, self.size = total_count, total_size
+
+    def check(self, caller: CallerId, size: int) -> None:
+        """Raise as `take` would."""
         own_count, own_size = self._used.get(caller, _NOTHING)
         count_left = self._count_max - self.count + own_count  # by the other callers
         size_left = self._size_max - self.size + own_size
@@ -55,13 +68,6 @@ class Quota:
             fraction = FRACTIONS[caller.kind]
             if count > fraction * count_left or size > fraction * size_left:
                 raise BackpressureError(f"this caller has too many {self._subject}, or they are too large")
-        return count, size
-
-    def take(self, caller: CallerId, size: int) -> None:
-        """Count a request. Raises as `check` does."""
-        self._used[caller] = self.check(caller, size)
-        self.count += 1
-        self.size += size
 
     def release(self, caller: CallerId, size: int) -> None:
         """Stop counting a request that `take` has counted."""

@@ -17,7 +17,8 @@ SLICE_S: Final = 0.004
 _UNNOTICED_S: Final = 0.002  # less spent time isn't worth a callback of the loop
 _DEBT_S_MAX: Final = 0.5  # a longer time may be a pause of the whole process
 # A task that is woken runs in the next iteration, so its time isn't known while the queue is served.
-_WAKING_S: Final = 0.000_5
+_WAKING_S: Final = 0.000_25
+_SHARED_ITERATIONS: Final = 32  # in which another caller's request completes
 
 Work = Callable[[], None]
 
@@ -26,7 +27,8 @@ class TimeSlice:
     """One caller's time.
 
     Attributes:
-        length_s: how long the caller may work in one iteration. While work of its own waits, it gets only `SLICE_S`.
+        length_s: how long the caller may work in one iteration. A caller with queued work gets only `SLICE_S` while
+            other callers have requests.
         spent_s: time that the caller has spent, and that no iteration has forgiven.
         is_available: whether `spent_s` is below `length_s`.
         queue: functions that continue the caller's work, in the order in which they will run.
@@ -51,11 +53,18 @@ class Scheduler:
 
     Attributes:
         is_contended: whether a caller had spent its slice in the last iteration.
+        last: the slice of the last request.
     """
 
     def __init__(self) -> None:
         self.is_contended = False
         self._active: dict[TimeSlice, None] = {}  # slices with time to forgive, or with work to run
+        self.last: TimeSlice | None = None
+        self._shared_iterations = 0  # for which short slices still hold
+
+    def switch_to(self, time_slice: TimeSlice) -> None:
+        """Take notice that another caller than the last has begun a request."""
+        self.last, self._shared_iterations = time_slice, _SHARED_ITERATIONS
 
     def charge(self, time_slice: TimeSlice, seconds: float) -> None:
         """Count time that a caller has spent."""
@@ -77,8 +86,9 @@ class Scheduler:
 
     def _run(self) -> None:
         slices, self._active = self._active, {}
+        self._shared_iterations = max(self._shared_iterations - 1, 0)
         for one in slices:
-            forgiven_s = SLICE_S if one.queue or one.urgent else one.length_s
+            forgiven_s = SLICE_S if self._shared_iterations and one.queue else one.length_s
             one.spent_s = max(min(one.spent_s, _DEBT_S_MAX) - forgiven_s, 0.0)
             one.is_available = one.spent_s < one.length_s
             while one.is_available and (queue := one.urgent or one.queue):

@@ -49,6 +49,7 @@ _REPLICATE: Final = int(FrameType.REPLICATE)
 _COPY_BYTES: Final = 16 * 1024  # bodies up to this size are joined with their header at once
 _UNCHECKED_BYTES: Final = 64 * 1024  # of an incomplete request, beyond which its caller's rights are checked
 _CALLER_WRITE_BUFFER_BYTES: Final = 64 * 1024  # unread responses of keys and tokens are counted from here on
+_CALL_S: Final = 0.000_25  # charged to the caller for each call, for the work that stores do for it
 _ROLE_NAMES: Final = {
     "ingest": "gateway",
     "store": "store",
@@ -395,6 +396,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             except BackpressureError as error:
                 self.respond_error(request_id, error)
                 return
+        if self._admitted is not None:
+            self._admitted.charge(_CALL_S)
         task = (self._admitted or self._loop).create_task(self._run_call(request_id, call, deadline))
         self._calls.add(task)
         task.add_done_callback(

@@ -182,7 +182,7 @@ class HttpConnection(asyncio.Protocol):
                 self._refuse(parser.fault_status, parser.fault)
             elif self._has_eof:
                 self.close()
-        if self._is_paused or self._input_bytes or parser.requests or parser.incomplete or parser.held_bytes:
+        if self._is_paused or self._input_bytes or parser.requests or parser.incomplete or parser.head_bytes:
             self.control_flow()
 
     def control_flow(self) -> None:
@@ -230,8 +230,9 @@ class HttpConnection(asyncio.Protocol):
         request = self._request = self._parser.requests.popleft()
         self.quiet_since, self._has_responded = _UNDER_WAY, False
         self._identify(request)
-        self._transport.identify(request.caller_id)
-        if self._transport.is_new and request.caller_id.kind is CallerKind.ANONYMOUS:
+        if request.caller_id is not self._transport.caller:
+            self._transport.identify(request.caller_id)
+        elif self._transport.is_new and request.caller_id.kind is CallerKind.ANONYMOUS:
             self._transport.is_new = _is_urgent(request)
         self.task = self._transport.create_task(self._serve(request))
 
@@ -270,7 +271,8 @@ class HttpConnection(asyncio.Protocol):
             self._transport.close()
             return
         self._request = self.task = None
-        self._advance()
+        if self._input_bytes or self._has_eof or self._parser.requests or self._parser.fault:
+            self._advance()
 
     async def _finish(self, request: Request) -> None:
         """Wait until the client reads the response. Discard the rest of a refused body, or its sender would get a reset."""
@@ -311,7 +313,15 @@ class HttpConnection(asyncio.Protocol):
             self._transport.write(head)
 
     def _unsent_head(self, request: Request, status: int, headers: bytes, length: int) -> bytes:
-        head = _head(request, status, headers, length, self._now_ns())
+        if request.expects_invitation and not request.is_complete:
+            request.keeps_alive = False  # the client may send another request in place of the body
+        if not request.keeps_alive:
+            headers += b"Connection: close\r\n"
+        elif request.is_http_1_0:
+            headers += b"Connection: keep-alive\r\n"
+        if status != 204:
+            headers += b"Content-Length: %d\r\n" % length
+        head = b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, _date_line(self._now_ns() // 10**9))
         self._has_responded, self._transport.is_new = True, False
         if self._probed_bytes:
             self._stop_probing()
@@ -345,18 +355,6 @@ def _is_urgent(request: Request) -> bool:
     return request.method in {"POST", "OPTIONS"} and not any(
         map(request.headers.__contains__, _COSTLY_HEADERS)
     )
-
-
-def _head(request: Request, status: int, headers: bytes, length: int, now_ns: int) -> bytes:
-    if request.expects_invitation and not request.is_complete:
-        request.keeps_alive = False  # the client may send another request in place of the body
-    if not request.keeps_alive:
-        headers += b"Connection: close\r\n"
-    elif request.is_http_1_0:
-        headers += b"Connection: keep-alive\r\n"
-    if status != 204:
-        headers += b"Content-Length: %d\r\n" % length
-    return b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, _date_line(now_ns // 10**9))
 
 
 @functools.lru_cache(maxsize=1)

@@ -28,12 +28,14 @@ from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.rules.access import EVERYTHING, Grants
 from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
+from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.quotas import Quota
-from tallymark_runtime.auth.access import ANYBODY, Guard
+from tallymark_runtime.auth.access import ANYBODY, Caller, Guard
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.move_switch import Moving
 
 _CREDENTIALS: Final = (KEY_PREFIX, TOKEN_PREFIX)  # whoever shows one of these is held to it
+_KEYS_MAX: Final = 256  # whose callers are remembered
 _encoder: Final = msgspec.json.Encoder(order="sorted")
 
 
@@ -70,14 +72,24 @@ class Executor:
         self._kept = kept
         self._long_answers = long_answers
         self._moving = moving
+        self._keys: dict[
+            str, tuple[Caller, CallerId]
+        ] = {}  # by `Authorization`: an application repeats its key
 
     def identify(self, request: Request) -> None:
         """Set the caller of a request."""
-        if (access := self._guard.access) is not None:
-            request.caller = access.identify(
-                request.headers.get("Authorization", "").partition(" ")[2].strip()
-            )
-            request.caller_id = access.caller_id(request.caller)
+        if (access := self._guard.access) is None:
+            return
+        authorization = request.headers.get("Authorization", "")
+        known = self._keys.get(authorization)
+        if known is None or known[0].digest not in access.catalog.by_digest:
+            caller = access.identify(authorization.partition(" ")[2].strip())
+            known = caller, access.caller_id(caller)
+            if known[1].kind is CallerKind.KEY:
+                if len(self._keys) >= _KEYS_MAX:
+                    self._keys.clear()
+                self._keys[authorization] = known
+        request.caller, request.caller_id = known
 
     async def answer(
         self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
@@ -113,8 +125,8 @@ class Executor:
                 body = await self._body(connection, request, route.bytes_max)
                 self.identify(request)  # the key may have been revoked meanwhile
                 grants, digest = self._caller(request)
-            self.requests.take(request.caller_id, request.held_bytes + len(body))
-            size = request.held_bytes + len(body)
+            self.requests.take(request.caller_id, taken := request.held_bytes + len(body))
+            size = taken
             if route.body is not None:
                 document = checked.document(body, headers)
             call = Call(

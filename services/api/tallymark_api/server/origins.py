@@ -34,9 +34,9 @@ class Origins(NamedTuple):
             ProblemError: the request names another host, or comes from a page that may not make it.
         """
         host = request.headers.get("Host")  # only HTTP/1.0 may lack it, which no browser speaks
-        if host is not None and not self._is_own(host):
+        if host is not None and (name := _name_to_check(host)) is not None and name not in self.hosts:
             text = (
-                f"this server has no name {_name_to_check(host)!r:.100}: allow the name with the setting api_hosts. "
+                f"this server has no name {name!r:.100}: allow the name with the setting api_hosts. "
                 "A proxy must pass the client's Host header on"
             )
             raise problem(403, "foreign_host", text)
@@ -55,17 +55,16 @@ class Origins(NamedTuple):
         if origin is None or (authority := origin.partition("://")[2]) == host:
             return {}
         # A proxy may have replaced `Host`. The browser then vouches that the page is from the address that it has called.
-        if request.headers.get("Sec-Fetch-Site") == "same-origin" and self._is_own(authority):
+        if request.headers.get("Sec-Fetch-Site") == "same-origin" and _name_to_check(authority) in {
+            None,
+            *self.hosts,
+        }:
             return {}
         text = (
             f"requests from {origin!r:.100} are refused. If that is a proxy in front of this server, have it "
             "pass the client's Host header on, and add the name to the setting api_hosts"
         )
         raise problem(403, "foreign_origin", text)
-
-    def _is_own(self, host: str) -> bool:
-        name = _name_to_check(host)
-        return name is None or name in self.hosts
 
 
 @functools.lru_cache(maxsize=256)  # a client says the same in every request

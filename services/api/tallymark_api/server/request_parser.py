@@ -33,18 +33,19 @@ class RequestParser:
     Attributes:
         requests: those whose heads have arrived, for the connection to take.
         incomplete: the request whose body is arriving.
+        head_bytes: the size of the unfinished head, as it was sent.
         fault: why the bytes are no valid request; "" if they are. Nothing is parsed after a fault.
         fault_status: the status of the response that reports the fault.
     """
 
     __slots__ = (
-        "_head_bytes",
         "_headers",
         "_parser",
         "_silent_bytes",
         "_target",
         "fault",
         "fault_status",
+        "head_bytes",
         "incomplete",
         "requests",
     )
@@ -58,12 +59,12 @@ class RequestParser:
         self._target = b""
         self._headers: CIMultiDict[str] = CIMultiDict()
         self._silent_bytes = 0  # since the last callback
-        self._head_bytes = 0  # of `_target` and `_headers`
+        self.head_bytes = 0
 
     @property
     def held_bytes(self) -> int:
-        """The memory of an unfinished head."""
-        return self._silent_bytes + _MEMORY_PER_BYTE * self._head_bytes
+        """The memory of an unfinished head, beside the one line that the parser may buffer."""
+        return _MEMORY_PER_BYTE * self.head_bytes
 
     def feed(self, data: bytes) -> None:
         """Parse the connection's next bytes."""
@@ -94,7 +95,7 @@ class RequestParser:
             request.wake_reader()
 
     def _forget_head(self) -> None:
-        self._target, self._headers, self._head_bytes = b"", CIMultiDict(), 0
+        self._target, self._headers, self.head_bytes = b"", CIMultiDict(), 0
 
     def _without_upgrade(self, parser: httptools.HttpRequestParser) -> bytes:
         """Start a new parser, and return the head of a request without its offer of another protocol.
@@ -114,8 +115,8 @@ class RequestParser:
         """Take a part of the target."""
         self._target += part
         self._silent_bytes = 0
-        self._head_bytes = len(self._target)
-        if self._head_bytes > limits.LINE_BYTES_MAX:
+        self.head_bytes = len(self._target)
+        if self.head_bytes > limits.LINE_BYTES_MAX:
             raise _Malformed(f"the URL has over {limits.LINE_BYTES_MAX} bytes", 414)
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -124,11 +125,12 @@ class RequestParser:
             return
         self._silent_bytes = 0
         size = len(name) + len(value)
-        self._head_bytes += size
-        if size > limits.LINE_BYTES_MAX:
-            raise _Malformed(_TOO_LONG, 431)
-        if self._head_bytes > limits.HEAD_BYTES_MAX:
-            raise _Malformed(f"the headers have over {limits.HEAD_BYTES_MAX} bytes", 431)
+        self.head_bytes += size
+        if self.head_bytes > limits.LINE_BYTES_MAX:
+            if size > limits.LINE_BYTES_MAX:
+                raise _Malformed(_TOO_LONG, 431)
+            if self.head_bytes > limits.HEAD_BYTES_MAX:
+                raise _Malformed(f"the headers have over {limits.HEAD_BYTES_MAX} bytes", 431)
         if len(self._headers) >= limits.HEADERS_MAX:
             raise _Malformed(f"there are over {limits.HEADERS_MAX} headers", 431)
         self._headers.add(name.decode("latin-1"), value.rstrip(b" \t").decode("utf-8", "surrogateescape"))
@@ -156,9 +158,9 @@ class RequestParser:
         request = self.incomplete = Request(
             method, target, headers, is_http_1_0=is_http_1_0, keeps_alive=keeps_alive
         )
-        request.held_bytes = _MEMORY_PER_BYTE * self._head_bytes
+        request.held_bytes = _MEMORY_PER_BYTE * self.head_bytes
         self.requests.append(request)
-        self._target, self._headers, self._head_bytes = b"", CIMultiDict(), 0
+        self._target, self._headers, self.head_bytes = b"", CIMultiDict(), 0
 
     def on_body(self, part: bytes) -> None:
         """Take a part of the body."""
