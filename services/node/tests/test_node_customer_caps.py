@@ -220,6 +220,8 @@ async def test_a_token_changes_its_caps_only_so_often(site, monkeypatch, name, m
     await set_own(site, versions[3], "globex")
     await site.client.caps.set("acme", "api", DAILY)
     assert [one.cap.amount for one in await site.client.caps.list("acme")] == [100, 2]
+    await site.client.caps.remove("acme", "api", "mine", by_customer=True)
+    assert [one.cap.amount for one in await site.client.caps.list("acme")] == [100]
 
 
 def test_a_customers_hour_ends_and_is_forgotten(monkeypatch):

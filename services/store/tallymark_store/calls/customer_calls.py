@@ -34,8 +34,11 @@ class CustomerCalls:
     def __init__(self) -> None:
         self._customers: dict[int, Customer] = {}  # by account, in the order of their hours
 
-    def admit(self, account: int, now_ns: int) -> Customer:
-        """Count a call. Raises BackpressureError, which isn't retriable: the wait outlasts any call."""
+    def admit(self, account: int, now_ns: int, *, removes: bool = False) -> Customer:
+        """Count a call. Raises BackpressureError, which isn't retriable: the wait outlasts any call.
+
+        A removal is never refused, or a cap could block the account for an hour. It writes only if a cap was set.
+        """
         customers = self._customers
         while customers and next(iter(customers.values())).end_ns + _HOUR_NS <= now_ns:
             del customers[next(iter(customers))]
@@ -43,7 +46,7 @@ class CustomerCalls:
         if customer is None or customer.end_ns <= now_ns:
             latest = LatestCalls(_ORDERED_MAX) if customer is None else customers.pop(account).latest
             customer = customers[account] = Customer(now_ns + _HOUR_NS, latest)
-        if (
+        if not removes and (
             customer.calls >= limits.CUSTOMER_CHANGES_MAX
             or customer.written_bytes >= limits.CUSTOMER_CHANGES_BYTES_MAX
         ):

@@ -262,7 +262,11 @@ class EntitlementCalls:
         if self._changes.is_made(partition, entry):
             return True
         now_ns = partition.judged.stamp(store.appends.wall_ns(partition.partition))
-        customer = self._customers.admit(call.account_id, now_ns) if call.by_customer else None
+        customer = (
+            self._customers.admit(call.account_id, now_ns, removes=call.cap is None)
+            if call.by_customer
+            else None
+        )
 
         def write() -> bool:
             change = cap_change(partition.judged.ledger, call, place, now_ns)
