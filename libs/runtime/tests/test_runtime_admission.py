@@ -353,3 +353,19 @@ async def test_a_suspended_key_isnt_read_from_even_on_a_new_connection(admission
     admission.resume(SHOP)
     await iterations_until(lambda: shop.received)
     assert shop.socket.reads
+
+
+async def test_tls_handshakes_take_turns(admission):
+    strangers = [Client(admission, ANONYMOUS_CALLERS).connection for _ in range(10)]
+    turns = [asyncio.create_task(one.wait_turn(SLICE_S)) for one in strangers]
+    assert await iterations_until(lambda: all(turn.done() for turn in turns)) >= 10
+
+
+async def test_a_keys_last_bytes_are_delivered_before_tls_closes_its_connection(admission):
+    client = Client(admission, SHOP)
+    client.socket._extra["ssl_object"] = object()
+    client.connection.charge(KEY_SLICE_S)
+    client.send(b"event")
+    assert client.received == b""
+    assert not client.connection.eof_received()
+    assert client.received == b"event"

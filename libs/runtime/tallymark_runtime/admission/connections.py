@@ -26,6 +26,9 @@ _log = logging.getLogger(__name__)
 
 _MIB: Final = 1024 * 1024
 KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
+_BYTE_S: Final = (
+    4e-9  # charged for each byte of a large read: the loop has received and decrypted it unmeasured
+)
 _READ_BYTES_MAX: Final = 16 * 1024  # passed on at once, for tokens and anonymous callers
 _RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
 _RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
@@ -334,6 +337,13 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     def eof_received(self) -> bool | None:
         """Pass the end of the input on, after all data."""
+        if (
+            self.get_extra_info("ssl_object") is not None
+        ):  # TLS closes the connection now, whatever this returns
+            if self._undelivered and not self._is_paused and self.caller.kind is CallerKind.KEY:
+                data, self._undelivered = self._undelivered, b""
+                self._protocol.data_received(data)  # some programs send events, and wait for no answer
+            return False
         self._has_eof = bool(self._undelivered)
         return self._has_eof or cast("bool | None", self._protocol.eof_received())
 
@@ -370,8 +380,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
                 data, self._undelivered = data[:most], data[most:]
             began = self._clock()
             self._protocol.data_received(data)
-            if spent_s := self._clock() - began:
-                self.charge(spent_s)
+            self.charge(self._clock() - began + len(data) * _BYTE_S)
             if self._undelivered and self.is_closing():
                 self._undelivered = b""
         if self._undelivered or self._is_socket_paused:
@@ -388,6 +397,21 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
     def enqueue(self, work: Work) -> None:
         """Run work in the caller's next slice."""
         self.scheduler.enqueue(self._usage, work, is_urgent=self.is_new and not self._usage.is_identified)
+
+    async def wait_turn(self, seconds: float) -> None:
+        """Wait until the caller may spend so much time, and charge it."""
+        turn = asyncio.Event()
+
+        def begin() -> None:
+            self.scheduler.switch_to(self._usage)
+            self.charge(seconds)
+            turn.set()
+
+        self.scheduler.enqueue(self._usage, begin, is_urgent=False)
+        try:
+            await turn.wait()
+        finally:
+            self._usage.discard(begin)
 
     def _deliver_later(self) -> None:
         if not self._is_counted:

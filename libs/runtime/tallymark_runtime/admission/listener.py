@@ -23,6 +23,7 @@ from tallymark_runtime.network.listeners import is_inherited, listen_on_all
 _log = logging.getLogger(__name__)
 
 HANDSHAKE_S: Final = 10.0  # for TLS
+_HANDSHAKE_COST_S: Final = 0.001  # charged for a handshake, which the loop's own code makes unmeasured
 _ACCEPTS_MAX: Final = 64  # in one iteration
 _RETRY_S: Final = 0.5  # after the system had no file or memory for a connection
 _EXHAUSTED: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -125,9 +126,22 @@ class Listener:
 
     async def _shake_hands(self, connection: AdmittedConnection, accepted: socket.socket) -> None:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._tls:
+            await self._wait_for_hello(connection, accepted)
         # The transport closes the socket from here on, also if the handshake fails.
         owned = socket.socket(accepted.family, accepted.type, accepted.proto, accepted.detach())
         await self._loop.connect_accepted_socket(lambda: connection, owned, **self._tls)
+
+    async def _wait_for_hello(self, connection: AdmittedConnection, accepted: socket.socket) -> None:
+        """Wait for a TLS client's first bytes, and then for its turn. A handshake needs large buffers, and a signature."""
+        arrived = asyncio.Event()
+        self._loop.add_reader(accepted.fileno(), arrived.set)
+        try:
+            async with asyncio.timeout(HANDSHAKE_S):
+                await arrived.wait()
+        finally:
+            self._loop.remove_reader(accepted.fileno())
+        await connection.wait_turn(_HANDSHAKE_COST_S)
 
     def _end_handshake(
         self, connection: AdmittedConnection, accepted: socket.socket, handshake: asyncio.Task[None]
