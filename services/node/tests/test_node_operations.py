@@ -27,7 +27,7 @@ from tallymark_api import limits
 from tallymark_ingest import audit_log
 from tallymark_ingest.operations import calls, loads
 from tallymark_protocol import messages
-from tallymark_protocol.errors import ErrorCode
+from tallymark_protocol.errors import ErrorCode, error_from_wire
 from tallymark_protocol.messages import BackfillRequest, OperationStatus, OperationSubmit
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.rules.audit import AUDIT_CODE, AUDIT_SCHEMA, NO_ACCOUNT
@@ -55,8 +55,13 @@ def code(client, request):
 
 @pytest.fixture
 def held(monkeypatch):
-    """Return an event before which no operation switches a load."""
-    released, switch = threading.Event(), loads.switch
+    """Return an event before which no operation switches a load. A timeout ends only the wait for an operation."""
+    released, switch, call_new = threading.Event(), loads.switch, AsyncClient._call_new
+
+    async def call_patiently(self, call, answer, timeout, *role):
+        if isinstance(call, OperationSubmit) and timeout is not None and not released.is_set():
+            call, timeout = msgspec.structs.replace(call, wait_ms=20), None
+        return await call_new(self, call, answer, timeout, *role)
 
     async def wait_and_switch(run, call):
         if not released.is_set():
@@ -64,10 +69,25 @@ def held(monkeypatch):
         await switch(run, call)
 
     monkeypatch.setattr(loads, "switch", wait_and_switch)
+    monkeypatch.setattr(AsyncClient, "_call_new", call_patiently)
     monkeypatch.setattr(calls, "_WAIT_S", 0.02)
     monkeypatch.setattr("tallymark_ingest.operations.runner._REPORT_S", 0.02)
     yield released
     released.set()
+
+
+@pytest.fixture
+def unretried(monkeypatch):
+    """End a call that waits for an operation with its first refusal, which a client would retry until its timeout."""
+    wait_for = calls.OperationCalls._wait_for
+
+    async def refuse_for_good(self, is_concerned):
+        try:
+            await wait_for(self, is_concerned)
+        except UnavailableError as error:
+            raise error_from_wire(error.code, False, error.message, error.details) from error
+
+    monkeypatch.setattr(calls.OperationCalls, "_wait_for", refuse_for_good)
 
 
 def replace(client, code, **options):
@@ -224,28 +244,29 @@ def test_the_log_has_the_key_of_each_way(server, client, code, api, monkeypatch)
     assert api("GET", "/v1/operations?account=rival", headers=bearer(own))[0] == 403
 
 
-def test_an_erasure_waits_for_the_load_of_a_correction(client, code, held):
+def test_an_erasure_waits_for_the_load_of_a_correction(client, code, held, unretried):
     """Else the account would lose both its events and the load's."""
     with pytest.raises(UnavailableError, match="continues in the background"):
         replace(client, code, timeout=0.05)
     with pytest.raises(UnavailableError, match="has to end first"):
-        client.accounts.erase(code, timeout=0.1)
+        client.accounts.erase(code)
     held.set()
+    replace(client, code)  # waits for the operation
     client.accounts.erase(code)
     assert [row.value.total for row in client.list_billed(code, "month")] == [90]
 
 
-def test_no_load_is_discarded_between_two_metrics(client, code, held):
+def test_no_load_is_discarded_between_two_metrics(client, code, held, unretried):
     request = messages.LoadsRequest("right", {code: client.loads.get(code, "right").code})
     with pytest.raises(UnavailableError, match="continues in the background"):
         client._wait(client._async.operations._run(request, 0.05))
     with pytest.raises(UnavailableError, match="has to end first"):
-        client.loads.discard(code, "right", timeout=0.1)
+        client.loads.discard(code, "right")
     held.set()
     assert [row.value.total for row in client.list_billed(code, "month")] == [190]
     client.loads.revert(code, "right")
     with pytest.raises(InvalidRequestError, match="was reverted"):  # as a request that comes late
-        client._wait(client._async.operations._run(request, 5))
+        client._wait(client._async.operations._run(request, None))
 
 
 def test_no_key_reads_changes_or_forges_entries(server, client, code):
