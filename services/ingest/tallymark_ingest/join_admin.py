@@ -202,9 +202,10 @@ class JoinAdmin:
     async def _kept(self, last: JoinRecord, call: AccountJoin) -> list[Put]:
         """Return the change that keeps the record which a join replaces: corrections go on changing what it has moved."""
         prefix = earlier_joins_prefix(last.account_id)
-        if call.credits and len((await self._coordinator.range(prefix)).items) >= joins.EARLIER_MAX:
+        count = len((await self._coordinator.range(prefix)).items) + bool(last.credits)
+        if call.credits and count >= joins.WITH_CREDITS_MAX:
             raise InvalidRequestError(
-                f"more than {joins.EARLIER_MAX} joins have moved credits of the account, which is the limit: call with "
+                f"the account was joined with its credits {count} times, which is the limit: call with "
                 "move_credits=False (--leave-credits), and grant them by hand",
                 code=ErrorCode.TOO_LARGE,
             )

@@ -551,14 +551,87 @@ def test_the_use_of_a_reopened_grant_is_not_taken_from_its_moved_credits(client,
     assert left(client, code, old, new) == [30, 100]
 
 
+@pytest.mark.parametrize(
+    ("steps", "wanted"),
+    [
+        ("join void", [0, 100]),
+        ("join void separate", [100, 0]),
+        ("join separate void", [100, 0]),
+        ("join separate join void", [0, 100]),
+        ("leave void", [100, 0]),
+    ],
+)
+def test_a_refilled_grant_moves_while_its_account_is_joined(client, code, old, new, steps, wanted):
+    sell(client, code)
+    client.grant(old, code, 100, id="pack")
+    client.take(old, code, 100, id="job")
+    for step in steps.split():
+        if step == "void":
+            client.void(old, code, id="job")
+        elif step == "separate":
+            client.accounts.separate(old)
+        else:
+            assert client.accounts.join(old, into=new, move_credits=step == "join").credits == {}
+            assert client.grants(new, code) == []
+    assert left(client, code, old, new) == wanted
+
+
+def test_a_void_follows_credits_that_were_used_up_between_two_joins(client, code, old, new):
+    sell(client, code)
+    third = f"{code} third"
+    client.grant(old, code, 100, id="pack")
+    client.ingest(Event(third, code, 0))
+    client.accounts.join(old, into=new)
+    client.take(new, code, 100, id="job")
+    client.accounts.separate(old)
+    client.accounts.join(old, into=third)
+    client.void(new, code, id="job")
+    assert left(client, code, old, new, third) == [0, 0, 100]
+
+
+@pytest.mark.parametrize(
+    ("steps", "before", "after"),
+    [
+        ("50", [20, 70], [50, 70]),
+        ("10", [0, 70], [10, 90]),
+        ("50 0", [0, 70], [0, 100]),
+        ("50 take", [0, 70], [30, 70]),
+        ("50 take 0", [0, 70], [0, 100]),
+        ("50 more", [0, 50], [50, 70]),
+        ("50 rejoin", [0, 90], [0, 120]),
+    ],
+)
+def test_a_correction_counts_once_after_a_grant_is_reopened(client, code, old, new, steps, before, after):
+    """A number is a new amount for the moved grant. The void returns 30, or 70 after the amendment."""
+    sell(client, code)
+    client.grant(old, code, 100, id="pack")
+    client.take(old, code, 30, id="job")
+    client.accounts.join(old, into=new)
+    for number, step in enumerate(steps.split()):
+        if step == "take":
+            assert client.take(old, code, 20)
+        elif step == "more":
+            client.amend(old, code, id="job", value=70)
+        elif step == "rejoin":
+            client.accounts.separate(old)
+            client.accounts.join(old, into=new)
+        else:
+            client.change_grant(old, code, "pack", amount=int(step))
+        client.ingest(Event(new, code, 0, id=f"nothing {number}"))
+        client.void(new, code, id=f"nothing {number}")  # compares the moved credits at once
+    assert left(client, code, old, new) == before
+    client.void(old, code, id="job")
+    assert left(client, code, old, new) == after
+
+
 def test_the_joins_that_move_credits_of_an_account_are_limited(client, code, old, new, monkeypatch):
-    monkeypatch.setattr("tallymark_protocol.rules.joins.EARLIER_MAX", 1)
+    monkeypatch.setattr("tallymark_protocol.rules.joins.WITH_CREDITS_MAX", 2)
     sell(client, code)
     client.grant(old, code, 100)
     for _ in range(2):
         client.accounts.join(old, into=new)
         client.accounts.separate(old)
-    with pytest.raises(InvalidRequestError, match="--leave-credits"):
+    with pytest.raises(InvalidRequestError, match=r"2 times, which is the limit.*--leave-credits"):
         client.accounts.join(old, into=new)
     client.accounts.join(old, into=new, move_credits=False)
     assert left(client, code, old, new) == [100, 0]

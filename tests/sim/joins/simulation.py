@@ -7,7 +7,7 @@ JOIN-1  every total, list, ranking and sum is that of a plain count over the sto
 JOIN-2  the first question after a change goes by the change
 JOIN-3  a sealed day keeps the joins of the moment of its sealing, and a statement stays the same text
 JOIN-4  what accounts have left and what they have taken add up to what they were granted, also after takes are voided or
-        amended. A joined account has nothing left, except what that gives back to a grant which was used up
+        amended. A joined account has nothing left
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ class JoinSimulation(CallSimulation):
         self._doubted: set[str] = set()  # the ids that callers have tried to void
         self._statements: dict[tuple[Any, str, Period], set[str]] = {}
         self._takes: list[tuple[Any, str, int]] = []  # account, id and value
-        self._given_back = Counter[Any]()  # by account, the values of its corrected takes
+        self._given_back = 0  # takes that were corrected
         self._sealed_ns = 0  # when yesterday is sealed
         self._sealed_joins = 0
 
@@ -193,7 +193,7 @@ class JoinSimulation(CallSimulation):
             ),
             statements=len(self._statements),
             voids=len(self._voided),
-            given_back=len(self._given_back),
+            given_back=self._given_back,
             # Families whose joins of yesterday are others than those at the end.
             sealed_joins=self._sealed_joins,
         )
@@ -306,7 +306,7 @@ class JoinSimulation(CallSimulation):
                     await client.void(account, SPENT, id=name, timeout=_TIMEOUT_S)
                 else:
                     await client.amend(account, SPENT, id=name, value=value // 2, timeout=_TIMEOUT_S)
-                self._given_back[account] += value
+                self._given_back += 1
         await asyncio.sleep(_POLLS_S)
 
     async def _state(self, client: AsyncClient, key: tuple[Any, str, Period], seconds: float) -> None:
@@ -365,7 +365,6 @@ class JoinSimulation(CallSimulation):
     async def _check_restored(self, client: AsyncClient, operator: Operator) -> None:
         """A backup has the joins of its moment. Nobody repeats the changes whose credits were on their way."""
         into = await self._joins(client)
-        self._given_back.clear()
         for family in self.families:
             own = {one: stays for one, stays in into.items() if one in family.accounts}
             if own not in family.between(operator.began_ns, operator.ended_ns):
@@ -454,11 +453,7 @@ class JoinSimulation(CallSimulation):
             for one in family.accounts:
                 left[one] = (await client.entitlement(one, FEATURE, timeout=_TIMEOUT_S)).left
                 taken += (await client.query(one, SPENT, ALWAYS, alone=True, timeout=_TIMEOUT_S)).sum
-            given_back = sum(self._given_back[one] for one in family.accounts)
-            if (
-                sum(left.values()) + taken != 3 * sum(GRANTS)
-                or sum(left[one] for one in left if one in into) > given_back
-            ):
+            if sum(left.values()) + taken != 3 * sum(GRANTS) or any(left[one] for one in left if one in into):
                 raise SimulationError(
                     f"JOIN-4: with the joins {into} accounts have {left} left, and took {taken}"
                 )

@@ -22,7 +22,7 @@ JOINED_MAX: Final = (
     2_000  # accounts that were ever joined: a question about all accounts reads each by itself
 )
 TERMS_MAX: Final = 32  # of an account
-EARLIER_MAX: Final = 100  # joins of an account that have moved credits, before its last one
+WITH_CREDITS_MAX: Final = 100  # joins of an account that list credits
 CREDITS_MAX: Final = 1_000  # grants that move with a join
 
 Bounds = dict[int, int]  # an event time by the uid of a metric; 0 for metrics that aren't listed

@@ -9,12 +9,17 @@ each of which takes effect once, whichever process retries it:
 Between the steps the credits are in neither account. The amount that step 1 removed is derived from the grant's events and its
 balance. If a recount finds that more or less was used before the move, `rebalance` revises the new grant, effective from its
 start. A later move may have taken that grant's remainder on, and is revised in turn.
+
+A grant that is used up doesn't move with the join. The join lists it, and `rebalance` moves it if a correction
+refills it while the accounts are joined.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from typing import NamedTuple
+
+import msgspec
 
 from tallymark.answers.entitlements import granted
 from tallymark.answers.results import StoredEvent
@@ -38,15 +43,25 @@ from tallymark_protocol.messages import (
     GrantBalance,
     JoinCredit,
     JoinInfo,
+    JoinList,
+    JoinsResult,
     QueryEvents,
 )
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.joins import JoinRecord
+from tallymark_protocol.rules.joins import CREDITS_MAX, JoinRecord
 from tallymark_protocol.values.identifiers import encode_event_id
 
-# By the account, the feature and the offset of a grant: the move that was last compared with it, and what was used of it then.
-Seen = dict[tuple[int, str, int], tuple[str, bytes]]
+
+class _Compared(NamedTuple):
+    """A grant at its last comparison with a move."""
+
+    figures: tuple[int, bytes] | None  # `_figures`
+    has_moved: bool
+
+
+# By the account, the feature and the offset of a grant, then by the name of a move.
+Seen = dict[tuple[int, str, int], dict[str, _Compared]]
 
 
 class _GoneError(InvalidRequestError):
@@ -102,6 +117,13 @@ class _Grants(NamedTuple):
             return event
         raise self.gone()
 
+    async def has_id(self, event_id: str) -> bool:
+        """Return whether an event has an id."""
+        with suppress(_GoneError):
+            await self.with_id(event_id)
+            return True
+        return False
+
     async def check_unerased(self) -> None:
         """Raise the error of `erased_account` where the account is erased."""
         with suppress(NotFoundError):  # the feature was deleted
@@ -116,25 +138,58 @@ class _Grants(NamedTuple):
         )
 
 
+class _Balances:
+    """Reads the balances of an account's feature once for all grants of a join."""
+
+    def __init__(self) -> None:
+        self._read: dict[tuple[int, str], dict[int, GrantBalance]] = {}
+
+    async def of(self, grants: _Grants, offset: int) -> GrantBalance | None:
+        """Return `grants.balance(offset)` as of the first call for these grants."""
+        key = grants.account, grants.feature
+        if key not in self._read:
+            self._read[key] = {one.offset: one for one in (await grants.balances()).grants}
+        return self._read[key].get(offset)
+
+
+def _figures(balance: GrantBalance | None) -> tuple[int, bytes] | None:
+    """Return the part of a balance on which a move depends."""
+    return None if balance is None else (balance.amount, balance.used)
+
+
+def _has_rest(balance: GrantBalance) -> bool:
+    return balance.amount > int128.from_bytes(balance.used)
+
+
 async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | None) -> list[JoinCredit]:
-    """Return an account's credits: the grants that come once, have something left, and are of a feature that usage draws on.
+    """Return an account's credits: the grants that come once, and are of a feature that usage draws on.
+
+    The newest used-up grants are included, as far as a join has room for them.
 
     Raises:
-        InvalidRequestError: the event of such a grant is gone.
+        InvalidRequestError: a grant has something left, and its event is gone.
     """
     asked = FeatureList(knows_prices=True, knows_books=True)
     features: FeaturesResult = await client._call(asked, FeaturesResult, timeout)
-    found = []
+    found, used_up = [], []
     for feature in features.features:
         if not feature.draws:
             continue
         grants = _Grants(client, account, feature.code, timeout)
         known = await grants.balances()
         for one in known.grants:
-            is_credit = one.every == 0 and not one.is_of_plan
-            if is_credit and one.amount > int128.from_bytes(one.used) and one.expires_ns > known.now_ns:
+            if one.every != 0 or one.is_of_plan or one.amount == UNLIMITED or one.expires_ns <= known.now_ns:
+                continue
+            if _has_rest(one):
                 await grants.made_at(one.offset)
                 found.append(JoinCredit(feature.code, one.offset))
+            else:
+                used_up.append((one.offset, grants))
+    used_up.sort(key=lambda one: one[0], reverse=True)
+    for offset, grants in used_up[: max(CREDITS_MAX - len(found), 0)]:
+        with suppress(_GoneError):
+            await grants.made_at(offset)
+            found.append(JoinCredit(grants.feature, offset))
     return found
 
 
@@ -148,6 +203,7 @@ async def move(
             No credits move from or to an erased account.
     """
     moved: dict[str, int] = {}
+    balances = _Balances()
     for credit in join.credits:
         own, other = (
             _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
@@ -155,6 +211,10 @@ async def move(
         name = _name_of(join, credit)
         try:
             await other.check_unerased()
+            balance = await balances.of(own, credit.offset)
+            if balance is not None and not _has_rest(balance) and not await own.has_id(f"{name}/out"):
+                await own.made_at(credit.offset)  # if this event is gone, the move's events may be gone too
+                continue
             made = await _move(own, credit.offset, other, name)
             if made is not None and not join.is_joined:
                 made = await _move(other, made.offset, own, f"{name}/back")
@@ -200,32 +260,79 @@ async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeo
 
     `seen` remembers that, so that a repeat reads no events.
     """
+    comparison = _Comparison(join, seen)
     for credit in join.credits:
         own, other = (
             _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
         )
         name = _name_of(join, credit)
         with suppress(InvalidRequestError, NotFoundError):  # an account is erased, or an event is gone
-            await _rebalance(own, credit.offset, other, name, seen)
-            if not join.is_joined and join.moved:
-                await _rebalance(other, (await other.with_id(name)).offset, own, f"{name}/back", seen)
+            if await comparison.follow(own, credit.offset, other, name) and not join.is_joined and join.moved:
+                await comparison.follow(other, (await other.with_id(name)).offset, own, f"{name}/back")
 
 
-async def _rebalance(source: _Grants, offset: int, target: _Grants, name: str, seen: Seen) -> None:
-    """Revise the grant that a move has made."""
+class _Comparison:
+    """One pass over the moves of a join."""
+
+    def __init__(self, join: JoinRecord, seen: Seen) -> None:
+        self._join = join
+        self._seen = seen
+        self._balances = _Balances()
+
+    async def follow(self, source: _Grants, offset: int, target: _Grants, name: str) -> bool:
+        """Revise the grant that a move has made, or move a refilled grant. Return whether it had moved."""
+        key = source.account, source.feature, offset
+        last = self._seen.get(key, {}).get(name)
+        if last is not None and last.figures == _figures(await self._balances.of(source, offset)):
+            return last.has_moved
+        balance = await source.balance(offset)
+        if balance is None:
+            return False
+        is_closed = await source.has_id(f"{name}/out")
+        # The join is read after the balance: a later separation finds the rest too, and moves it back.
+        if not is_closed and not (_has_rest(balance) and await self._is_in_force(source)):
+            self._seen.setdefault(key, {})[name] = _Compared(_figures(balance), has_moved=False)
+            return False
+        if not is_closed or not await target.has_id(name):
+            await target.check_unerased()
+            await _move(source, offset, target, name)
+            return False
+        moved = await target.with_id(name)
+        self._seen.pop((target.account, target.feature, moved.offset), None)  # some gateway revises it
+        if await _revise(source, balance, target, moved, name):
+            self._seen.setdefault(key, {})[name] = _Compared(_figures(balance), has_moved=True)
+        return True
+
+    async def _is_in_force(self, grants: _Grants) -> bool:
+        if not self._join.is_joined:
+            return False
+        asked = JoinList(self._join.account_id)
+        found: JoinsResult = await grants.client._call(asked, JoinsResult, grants.timeout)
+        return any(one.changes == self._join.changes for one in found.joins)
+
+
+async def _revise(
+    source: _Grants, balance: GrantBalance, target: _Grants, moved: StoredEvent, name: str
+) -> bool:
+    """Revise the grant that a move has made. Return whether nothing is to do until the source's balance changes."""
     client, timeout, feature = source.client, source.timeout, source.feature
-    balance = await source.balance(offset)
-    if balance is None or seen.get((source.account, feature, offset)) == (name, balance.used):
-        return
-    made, used = await source.made_at(offset), int128.from_bytes(balance.used)
+    made, used = await source.made_at(balance.offset), int128.from_bytes(balance.used)
     assert made.id is not None, "`made_at` has checked"
     had, _ = await _amount_before(source, made, f"{name}/out")
-    moved = await target.with_id(name)
+    if had == UNLIMITED:
+        return True
     revisions = await _revisions(target, moved)
-    seen.pop((target.account, feature, moved.offset), None)  # this gateway or another one revises it
-    difference = max(had - used, 0) - sum(revisions)
-    if had != UNLIMITED and difference and not await _is_reopened(source, made, f"{name}/out"):
-        if balance.amount > used:  # an earlier release has left the used amount to the grant
+    reopening = await _reopening(source, made, name)
+    if _figures(balance) != _figures(await source.balance(balance.offset)):
+        return False  # the events may be newer than the balance
+    rest = had - used
+    if reopening is not None:
+        if reopening.amount is None:
+            return False
+        added = await _added(source, made, name, reopening, had=had, used=used, moved=sum(revisions))
+        rest = had + added - max(used, reopening.amount)
+    if difference := max(rest, 0) - sum(revisions):
+        if reopening is None and balance.amount > used:  # an earlier release has left the used amount
             closing = change_event(
                 source.account, feature, made.id, amount=0, id=f"{name}/out/{len(revisions)}"
             )
@@ -236,19 +343,61 @@ async def _rebalance(source: _Grants, offset: int, target: _Grants, name: str, s
         try:
             granted(await client.ingest(event, timeout=timeout), feature)
         except AlreadyExistsError:  # another gateway has come first
-            return
-    seen[source.account, feature, offset] = name, balance.used
+            return False
+    return reopening is None or not reopening.amount  # a balance doesn't show an amount below the usage
 
 
-async def _is_reopened(grants: _Grants, made: StoredEvent, closing: str) -> bool:
-    """Return whether a grant has got an amount after the event with an id. Then what is used of it isn't all from before the move."""
+class _Reopening(NamedTuple):
+    """The amounts that a grant has got after its move."""
+
+    amount: int | None  # the usage that the grant, or its next move, accounts for; None: all usage
+    highest: int  # of the amounts
+    offset: int  # of the last change of the amount
+    added: dict[str, int]  # the results of `_added` so far, by their events' ids, the oldest first
+
+
+async def _reopening(grants: _Grants, made: StoredEvent, name: str) -> _Reopening | None:
+    """Return the amounts that a grant has got after a move; None if there is none above 0."""
     assert made.id is not None, "a grant has an id"
-    grant_id, closed = encode_event_id(made.id), await grants.with_id(closing)
+    grant_id, closed = encode_event_id(made.id), await grants.with_id(f"{name}/out")
+    amount: int | None = 0
+    highest, offset, has_moved_again = 0, 0, False
+    added: dict[str, int] = {}
     async for event in grants.client._events(grants.question(closed.offset), grants.timeout):
-        terms = terms_of(int(event.value), event.properties)
-        if terms is not None and terms.changes == grant_id and terms.amount:
-            return True
-    return False
+        terms, event_id = terms_of(int(event.value), event.properties), str(event.id)
+        if terms is None or terms.changes != grant_id or event_id.startswith(f"{name}/out"):
+            continue
+        if event_id.startswith(f"{name}/added/"):
+            added.setdefault(event_id, int(event.value))
+        elif terms.amount == 0 and event_id.startswith("join/"):
+            has_moved_again = True
+        elif terms.amount is not None:
+            amount = None if terms.amount == UNLIMITED or has_moved_again else terms.amount
+            highest = max(highest, limits.VALUE_MAX if terms.amount == UNLIMITED else terms.amount)
+            offset = event.offset
+    return _Reopening(amount, highest, offset, added) if highest else None
+
+
+async def _added(
+    grants: _Grants, made: StoredEvent, name: str, reopening: _Reopening, *, had: int, used: int, moved: int
+) -> int:
+    """Return by how much new amounts have raised the sum of a grant and its moved credits. Corrections keep that sum.
+
+    The result depends on the usage at the last change, which a balance doesn't keep. The first comparison
+    after a change therefore stores the result, as the value of an event that changes no terms.
+    """
+    assert made.id is not None, "a grant has an id"
+    event_id = f"{name}/added/{reopening.offset}"
+    if event_id in reopening.added:
+        return reopening.added[event_id]
+    covered = had + next(reversed(reopening.added.values()), 0) - moved  # by the grant, before the change
+    # Usage beyond both bounds is a late event that the moved credits have yet to pay for.
+    covered = min(max(used, reopening.amount or 0), max(reopening.highest, covered))
+    event = change_event(grants.account, grants.feature, made.id, id=event_id)
+    event = msgspec.structs.replace(event, value=max(moved + covered - had, 0))
+    with suppress(AlreadyExistsError):  # another gateway has come first
+        granted(await grants.client.ingest(event, timeout=grants.timeout), grants.feature)
+    return int((await grants.with_id(event_id)).value)
 
 
 async def _revisions(grants: _Grants, made: StoredEvent) -> list[int]:
