@@ -25,6 +25,7 @@ def may_have_usage(
     if partition.judged.schemas.count > fold.schemas.count:
         return True
     unfolded = Window(account, (from_ns, TIME_END_NS), (partition.applied, partition.log_end))
+    has_unfolded = partition.applied < partition.log_end and reads.of(partition).raw.may_have_events(unfolded)
     for slot in filter(fold.schemas.counts_months, range(fold.schemas.count)):
         time_ns = from_ns
         for _ in range(_PERIODS_MAX):
@@ -40,10 +41,7 @@ def may_have_usage(
                 break
         else:
             return True
-        if (
-            partition.applied < partition.log_end
-            and reads.of(partition).raw.events(slot, unfolded).run().events
-        ):
+        if has_unfolded and reads.of(partition).raw.events(slot, unfolded).run().events:
             return True
     return False
 

@@ -50,6 +50,8 @@ def mark_batch(
             uid = schemas.record(slot).uid
             marks.loads[uid] = min(marks.loads.get(uid, TIME_END_NS), int(own.min()))
     late = np.flatnonzero(counts & (times < marks.until_ns))
+    if not len(late):
+        return
     late = late[times[late].argsort(kind="stable")]
     accounts, firsts = np.unique(account_numbers(data, columns)[late], return_index=True)
     for account, time_ns in zip(accounts.tolist(), times[late[firsts]].tolist(), strict=True):

@@ -11,7 +11,7 @@ from tallymark_store.queries.questions import Questions
 from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import ROWS_MAX, TotalsScan
-from tallymark_store.queries.scan.record_source import RecordSource
+from tallymark_store.queries.scan.record_source import RecordSource, rows_between
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.stepped_reads import SteppedRead
 
@@ -38,6 +38,11 @@ class RawReads:
         self._fold = fold
         self._source = source
         self._archive = archive
+
+    def may_have_events(self, window: Window) -> bool:
+        """Return whether a batch at a window's offsets, which the log still has, reaches into the window's times."""
+        rows, (start_ns, end_ns) = rows_between(self._source, *window.offsets), window.times
+        return bool(((rows.max_time_ns >= start_ns) & (rows.min_time_ns < end_ns)).any())
 
     def events(self, slot: int, window: Window) -> SteppedRead[EventsScan]:
         """Prepare the first page of a window's events."""
