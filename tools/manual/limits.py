@@ -9,6 +9,7 @@ from typing import Final
 from tallymark_api import limits as http
 from tallymark_documents import json_size
 from tallymark_protocol import limits
+from tallymark_protocol.rules import joins
 from tallymark_runtime.admission import connections
 
 _BYTES: Final = ((2**20, "MiB"), (2**10, "KiB"), (1, "byte"))
@@ -16,7 +17,7 @@ _SECONDS: Final = ((86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second
 _ADMISSION: Final = SimpleNamespace(
     **vars(connections), CONNECTIONS_OF_4096=connections.connection_limit(4_096)
 )
-_MODULES: Final = {"": limits, "http.": http, "json.": json_size, "admission.": _ADMISSION}
+_MODULES: Final = {"": limits, "http.": http, "json.": json_size, "admission.": _ADMISSION, "joins.": joins}
 
 
 def _shown(found: re.Match[str]) -> str:

@@ -170,6 +170,23 @@ def test_the_logs_bring_back_metrics_loads_default_plans_and_erasures(case: Case
         assert words in notes
 
 
+@pytest.mark.ci
+def test_a_void_follows_an_earlier_join_after_a_recovery(case: Case) -> None:
+    client = case.client
+    case.do(client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM)))
+    case.do(client.features.create(Feature("packs", [Draw("jobs")])))
+    for account in ("branch", "acme"):
+        case.do(client.grant(account, "packs", 100))
+    case.do(client.take("branch", "jobs", 30, id="job"))
+    case.do(client.accounts.join("branch", into="acme"))
+    case.do(client.accounts.separate("branch"))
+    case.do(client.accounts.join("branch", into="acme"))
+    case.lose(None)
+    case.recover()
+    case.do(case.client.void("branch", "jobs", id="job"))
+    assert [case.do(case.client.entitlement(one, "packs")).left for one in ("branch", "acme")] == [0, 200]
+
+
 def test_an_empty_etcd_gets_all_records_back_but_not_through_a_gateway(case: Case) -> None:
     """The store stops by itself, keeps its copy, and founds no new cluster."""
     (store,) = case.processes.values()
