@@ -45,6 +45,7 @@ from tallymark_runtime.catalogs.plans import (
     PLANS,
     PLANS_VERSION,
     PlanVersions,
+    floor_value,
     plan_key,
     read_plans,
     unknown_plan,
@@ -130,7 +131,14 @@ class PlanAdmin:
         else:
             plan = call.plan
             _check_beside_others(plan, old, known, must_name_version=isinstance(call, PlanUpdate))
-        plan = msgspec.structs.replace(plan, version=known.last_version(code) + 1)
+        plan = msgspec.structs.replace(plan, version=known.next_version(code))
+        if known.floor:
+            await check_nodes(
+                self._coordinator,
+                lambda node: node.knows_version_gaps,
+                "can't skip version numbers",
+                ["ingest"],
+            )
         features = await self._features(plan, old)
         if isinstance(call, PlanPreview):
             return plan
@@ -139,7 +147,7 @@ class PlanAdmin:
         defaults = _default_changes(plan, features)
         changes = [
             Put(plan_key(code, plan.version), msgspec.msgpack.encode(record)),
-            Put(PLANS_VERSION, b""),
+            Put(PLANS_VERSION, floor_value(known.floor)),
             *defaults,
             *(await self._removals(known) if known.last_version(code) else ()),
         ]

@@ -128,7 +128,8 @@ def test_no_version_of_a_plan_is_issued_twice(case: Case, has_copies: bool) -> N
     assert notes == "" if has_copies else "the plan 'pro' came back from the logs at version 2" in notes
     assert case.do(client.entitlement("acme", "api")).left == 2_000
     assert case.do(client.entitlement("globex", "ai")).left == 570
-    assert case.do(client.plans.update(Plan("pro", {"api": Allowance(5_000)}))).version == 3
+    updated = case.do(client.plans.update(Plan("pro", {"api": Allowance(5_000)})))
+    assert updated.version == (3 if has_copies else 10_003)
     case.do(make_team(client))
     with pytest.raises(AlreadyExistsError):
         case.do(make_team(client))
@@ -161,7 +162,7 @@ def test_the_logs_bring_back_metrics_loads_default_plans_and_erasures(case: Case
     assert case.do(client.query_realtime("acme", "seats")).total == 107
     case.do(client.loads.revert("seats", "may"))
     assert case.do(client.query_realtime("acme", "seats")).total == 7
-    assert case.do(client.plans.update(Plan("free", {"api": Allowance(40)}, default=True))).version == 2
+    assert case.do(client.plans.update(Plan("free", {"api": Allowance(40)}, default=True))).version == 10_002
     for words in (
         "joins and separations, Stripe customers",
         "'seats' came back",

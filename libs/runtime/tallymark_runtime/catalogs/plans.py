@@ -11,12 +11,18 @@ from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, KeyValue, absent, unchanged
 
 PLANS: Final = b"plans/"
-PLANS_VERSION: Final = PLANS + b"/version"  # every change of a plan writes it; no plan has an empty code
+# Every change of a plan writes this key; no plan has an empty code. Its value is `PlanVersions.floor`.
+PLANS_VERSION: Final = PLANS + b"/version"
 
 
 def plan_key(code: str, version: int) -> bytes:
     """Return the key of a plan's version."""
     return PLANS + f"{code}/{version:06}".encode()
+
+
+def floor_value(floor: int) -> bytes:
+    """Return the value of `PLANS_VERSION`."""
+    return str(floor).encode() if floor else b""
 
 
 def unknown_plan(code: str) -> NotFoundError:
@@ -29,14 +35,17 @@ class PlanVersions:
 
     Attributes:
         condition: holds while no plan has changed, if the keys are those of all plans.
+        floor: new versions get higher numbers, because a recovery may have lost versions up to this one.
     """
 
     def __init__(self, items: Sequence[KeyValue]) -> None:
         self.condition: Compare = absent(PLANS_VERSION)
+        self.floor = 0
         self._items: dict[str, dict[int, KeyValue]] = {}  # by code, and by version in ascending order
         for item in sorted(items, key=lambda item: len(item.key)):  # a longer number is a higher one
             if item.key == PLANS_VERSION:
                 self.condition = unchanged(item)
+                self.floor = int(item.value or 0)
             else:
                 _, code, version = item.key.split(b"/")
                 self._items.setdefault(code.decode(), {})[int(version)] = item
@@ -48,6 +57,14 @@ class PlanVersions:
     def last_version(self, code: str) -> int:
         """Return the highest version number that a plan has had; 0 if no plan has ever had the code."""
         return next(reversed(self._items.get(code, {})), 0)
+
+    def next_version(self, code: str) -> int:
+        """Return the number of a plan's next version, if the keys are those of all plans."""
+        return max(self.last_version(code), self.floor) + 1
+
+    def highest_version(self) -> int:
+        """Return the highest number that any plan is known to have had, or the floor."""
+        return max([self.floor, *map(self.last_version, self._items)])
 
     def current(self, code: str) -> PlanRecord | None:
         """Return the current version of a plan; None if there is no such plan."""

@@ -24,7 +24,7 @@ from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.model import Plan
 from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, Required
-from tallymark_runtime.catalogs.plans import PLANS, PLANS_VERSION, PlanVersions, plan_key
+from tallymark_runtime.catalogs.plans import PLANS, PLANS_VERSION, PlanVersions, floor_value, plan_key
 from tallymark_runtime.cluster.records import (
     FEATURES,
     METRICS,
@@ -47,6 +47,7 @@ from tallymark_runtime.recovery.logged import Logged, age_of
 from tallymark_runtime.recovery.records import KeyChoice
 
 PAUSED: Final = "etcd's state was recovered: check the recovery's notes, then resume the sender"
+_SKIPPED_VERSIONS: Final = 10_000  # far more than a plan gets without a subscriber to any of them
 _WEBHOOK_TOTAL: Final = b"webhook_total"
 _OF_WEBHOOK: Final = (b"webhook_progress/", b"webhook_dead/", b"webhook_redeliver/")
 _WHY_LOST: Final = "the stores had no cluster secret for its secret, or have another one now"
@@ -170,7 +171,7 @@ class Merge:
         for (code, version), record in sorted((defaults | logged.plans).items()):
             if version > known.last_version(code):
                 self._put(plan_key(code, version), msgspec.msgpack.encode(record))
-                self._put(PLANS_VERSION, b"")
+                self._put(PLANS_VERSION, floor_value(known.floor))
                 newest[code] = version
         for code, version in newest.items():
             lacks = "" if (code, version) in logged.plans else ", with its allowances alone"
@@ -209,6 +210,7 @@ class Merge:
             "unfinished operations, the latest entries of the audit log, metrics without events, and "
             "versions of plans without subscribers",
         )
+        self._skip_versions()
         if SECRETS in self._items:
             self._drop(SECRETS)
             self.notes.append("all customer tokens are revoked: issue new ones")
@@ -228,6 +230,12 @@ class Merge:
                 else "NOT required"
             )
             self.notes.append(f"as in the snapshot, keys are {state}, and these keys work: {names or 'none'}")
+
+    def _skip_versions(self) -> None:
+        """Keep the numbers of lost versions from being issued again, also those of plans that are lost."""
+        floor = PlanVersions(self._under(PLANS)).highest_version() + _SKIPPED_VERSIONS
+        self._put(PLANS_VERSION, floor_value(floor))
+        self.notes.append(f"the next version of each plan is {floor + 1}, above the numbers of lost versions")
 
     def drop_unreadable(self) -> None:
         """Drop the records whose secrets are lost, and the records that belong to them."""
