@@ -51,9 +51,8 @@ KEPT_BYTES_MAX: Final = 32 * 1024  # of an answer, compressed; of a longer one t
 KEPT_SLOTS: Final = 512  # that have the answers
 KEPT_SLOT_BYTES: Final = 64 * 1024  # of the answers in a slot; the caller with the most loses its oldest
 STRIPE_EVENT_BYTES_MAX: Final = 256 * 1024  # of a request of Stripe's webhook
-STRIPE_SIGNALS_MAX: Final = (
-    10_000  # Stripe's objects that wait to be fetched; further events get the status 429
-)
+# Stripe's objects that wait to be fetched; further events get the status 429.
+STRIPE_SIGNALS_MAX: Final = 10_000
 STRIPE_REQUEST_SECONDS: Final = 30.0  # for Stripe to respond
 STRIPE_LISTED_MAX: Final = 500_000  # subscriptions, recent checkouts or recent refunds of a comparison
 STRIPE_CHECKOUT_DAYS: Final = 35  # for which a checkout can be granted, and a lost refund is found

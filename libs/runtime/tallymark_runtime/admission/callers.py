@@ -26,6 +26,6 @@ class CallerId(NamedTuple):
 NODES: Final = CallerId(CallerKind.NODE)
 OPEN_CALLERS: Final = CallerId(CallerKind.OPEN)
 ANONYMOUS_CALLERS: Final = CallerId(CallerKind.ANONYMOUS)
-# Monitoring shows no key. Its ports have their own strangers, so that a flood elsewhere fails no health check.
+# Monitoring shows no key. Each of its ports is a caller, so that a flood elsewhere fails no health check.
 TELEMETRY_CALLERS: Final = CallerId(CallerKind.ANONYMOUS, b"telemetry")
 GRPC_CALLERS: Final = CallerId(CallerKind.ANONYMOUS, b"grpc")

@@ -1,11 +1,12 @@
-"""Limits the connections of all of a process's ports, and the bytes that they buffer, for all callers and for each caller.
+"""Limits a process's connections and the bytes that they buffer, for all callers and for each caller.
 
-`AdmittedConnection` stands between a socket's transport and the protocol that serves it, as TLS does. It counts the connection for
-its caller from the moment it is accepted, and passes data on within the caller's time slice. The protocol tells it who the caller
-is, and how many bytes of unfinished requests it buffers.
+`AdmittedConnection` stands between a socket's transport and the protocol that serves it, as TLS does. It
+counts the connection for its caller from the moment it is accepted, and passes data on within the caller's
+time slice. The protocol tells it who the caller is, and how many bytes of unfinished requests it buffers.
 
-Over a limit, the connection that has made no progress for the longest time is evicted, and not the new connection: an idle
-connection costs its client nothing, so refusing new ones would give the server to whoever came first.
+Over a limit, the connection that has made no progress for the longest time is evicted, and not the new
+connection: an idle connection costs its client nothing, so refusing new ones would give the server to whoever
+came first.
 """
 
 from __future__ import annotations
@@ -26,9 +27,8 @@ _log = logging.getLogger(__name__)
 
 _MIB: Final = 1024 * 1024
 KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
-_BYTE_S: Final = (
-    4e-9  # charged for each byte of a large read: the loop has received and decrypted it unmeasured
-)
+# Charged for each byte of a large read: the loop has received and decrypted it unmeasured.
+_BYTE_S: Final = 4e-9
 _READ_BYTES_MAX: Final = 16 * 1024  # passed on at once, for tokens and anonymous callers
 _RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
 _RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
@@ -74,13 +74,13 @@ class Limit(NamedTuple):
         return by_kind.get(kind, self.total)
 
 
-# Every connection is anonymous until it shows a key, and an application may open a thousand before it uses any.
+# Every connection is anonymous until it shows a key, and an application may open a thousand at once.
 CONNECTIONS: Final = Limit(total=16_384, key=12_288, token=256, anonymous=2_048)
 BUFFER_BYTES: Final = Limit(total=384 * _MIB, key=128 * _MIB, token=32 * _MIB, anonymous=32 * _MIB)
 
 
 def connection_limit(open_files: int) -> Limit:
-    """Return the limit on connections that leaves half of a process's files to its store, its peers and its webhooks."""
+    """Return the limit that leaves half of a process's files to its store, its peers and its webhooks."""
     total = min(CONNECTIONS.total, open_files // 2)
     most = total * 3 // 4
     return Limit(total, most, min(CONNECTIONS.token, total // 8), min(CONNECTIONS.anonymous, most))
@@ -91,7 +91,7 @@ class ServedProtocol(Protocol):
 
     @property
     def is_working(self) -> bool:
-        """Whether the client waits for the server, so that the connection's silence isn't the client's fault."""
+        """Whether the client waits for the server, so that its silence is no stall."""
 
     def evict(self, reason: str) -> None:
         """Free the connection's buffers at once, and tell the client why if that is possible."""
@@ -106,8 +106,8 @@ class _Usage(TimeSlice):
         buffer_bytes: what they buffer.
         suspended: while the caller is suspended, its connections on which data waits; otherwise None.
         is_limited: whether the caller is held to time slices.
-        is_identified: whether the caller is one party. Among the anonymous, a few bytes now and then are no progress:
-            otherwise they would outlast a new connection that is about to show a key.
+        is_identified: whether the caller is one party. Among the anonymous, a few bytes are no progress:
+            otherwise a connection would outlast a new connection that is about to show a key.
     """
 
     def __init__(self, caller: CallerId, connections_max: int, buffer_bytes_max: int) -> None:
@@ -192,7 +192,7 @@ class Admission:
             next(one for one in loser.buffering if one._buffer_bytes >= least)._free_buffers_for(reason)
 
     def _release_memory(self) -> None:
-        """Give the memory of large buffers back once their connections have gone: the C library would keep it."""
+        """Give the memory of large buffers back once they have gone: the C library would keep it."""
         if self._peak_bytes >= max(_RELEASED_BYTES_MIN, 8 * self.buffer_bytes):
             self._peak_bytes = 0
             asyncio.get_running_loop().call_later(_RELEASE_DELAY_S, release_memory)
@@ -217,8 +217,9 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     Attributes:
         caller: for whom the connection counts.
-        is_new: whether the connection may be about to show a key, or a signature. Its work then runs before that of other
-            anonymous connections. The protocol clears this once it knows better, and before any costly work.
+        is_new: whether the connection may be about to show a key, or a signature. Its work then runs before
+            that of other anonymous connections. The protocol clears this once it knows better, and before any
+            costly work.
         eviction: why the connection was evicted; "" if it wasn't.
         handshake: the task that sets the connection up, with TLS if the port has it. An eviction cancels it.
         time_slice: the caller's.
@@ -269,7 +270,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self.count_buffers(self._input_bytes)
 
     def count_buffers(self, input_bytes: int | None = None) -> None:
-        """Count the bytes of unfinished requests, and those that the client hasn't read. That may evict this connection."""
+        """Count the bytes of unfinished requests and unread responses. That may evict this connection."""
         if input_bytes is not None:
             self._input_bytes = input_bytes
         if not self._is_counted or self._socket is None:
@@ -306,7 +307,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
     # ------------------------------------------------------------ asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Give the protocol this connection as its transport. Writing costs nothing extra: it goes to the socket directly."""
+        """Give the protocol this connection as its transport. Writes go to the socket directly."""
         self._socket = cast("asyncio.Transport", transport)
         self.handshake = None
         for name in _PASSED_ON:
@@ -337,9 +338,8 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     def eof_received(self) -> bool | None:
         """Pass the end of the input on, after all data."""
-        if (
-            self.get_extra_info("ssl_object") is not None
-        ):  # TLS closes the connection now, whatever this returns
+        # TLS closes the connection now, whatever this returns.
+        if self.get_extra_info("ssl_object") is not None:
             if self._undelivered and not self._is_paused and self.caller.kind is CallerKind.KEY:
                 data, self._undelivered = self._undelivered, b""
                 self._protocol.data_received(data)  # some programs send events, and wait for no answer
@@ -358,7 +358,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop counting the connection, and break the reference cycle with the protocol, which may have large buffers."""
+        """Stop counting the connection, and break the reference cycle that would keep its buffers."""
         self._leave()
         protocol, self._protocol, self._undelivered = self._protocol, _NOBODY, b""
         protocol.connection_lost(exc)
@@ -453,7 +453,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             self.handshake.cancel()
 
     def _free_buffers_for(self, reason: str) -> None:
-        """Have the protocol drop its unfinished request. The connection stays only if it then buffers nothing."""
+        """Have the protocol drop its unfinished request. A connection with other buffers is closed."""
         if self._undelivered or self.get_write_buffer_size():
             self._close_for(reason)
             return

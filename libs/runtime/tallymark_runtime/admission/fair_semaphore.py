@@ -1,4 +1,4 @@
-"""A semaphore whose free slots go to the caller that holds the fewest, so that a caller with many requests waits for itself."""
+"""A semaphore whose free slots go to the caller that holds the fewest."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ class FairSemaphore(Generic[C]):
 
     Args:
         slots: how many there are.
-        may_start: returns whether a caller that holds so many slots may get more. Call `grant` when that may have changed.
+        may_start: returns whether a caller that holds so many slots may get more. Call `grant` when that
+            may have changed.
     """
 
     def __init__(self, slots: int, may_start: Callable[[C, int], bool]) -> None:
         self._free = slots
         self._may_start = may_start
         self._held: Counter[C] = Counter()
-        # By caller, the slots that each of its requests waits for. The caller that was served last comes last.
+        # By caller, the slots that each of its requests waits for. The caller served last comes last.
         self._waiting: dict[C, OrderedDict[asyncio.Future[None], int]] = {}
 
     async def acquire(self, caller: C, slots: int = 1) -> None:
@@ -49,7 +50,7 @@ class FairSemaphore(Generic[C]):
         self.grant()
 
     def grant(self) -> None:
-        """Give the free slots to waiting requests. No request overtakes one that needs more slots than are free."""
+        """Give the free slots to waiting requests. No request overtakes one that needs more slots."""
         while self._free:
             able = [caller for caller in self._waiting if self._may_start(caller, self._held[caller])]
             if not able:

@@ -1,7 +1,8 @@
 """Accepts the connections of a port, and has each admitted before it costs anything.
 
-The loop's own server can't do that. It shows a TLS connection only after the handshake, which a client needn't finish. And uvloop's
-accepts one connection in each iteration of the loop, so a caller that keeps the loop busy would also keep new connections waiting.
+The loop's own server can't do that. It shows a TLS connection only after the handshake, which a client
+needn't finish. And uvloop's accepts one connection in each iteration of the loop, so a caller that keeps the
+loop busy would also keep new connections waiting.
 """
 
 from __future__ import annotations
@@ -82,7 +83,8 @@ class Listener:
     def serve(self, listening: socket.socket, *, is_shared: bool) -> None:
         """Accept the connections of a socket that listens, and close the socket at the end.
 
-        Processes that share a socket accept one connection at a time unless they are flooded, so that each gets equally many.
+        Processes that share a socket accept one connection at a time unless they are flooded, so that each
+        gets equally many.
         """
         self._is_shared = is_shared
         self._closing.enter_context(listening)
@@ -133,7 +135,7 @@ class Listener:
         await self._loop.connect_accepted_socket(lambda: connection, owned, **self._tls)
 
     async def _wait_for_hello(self, connection: AdmittedConnection, accepted: socket.socket) -> None:
-        """Wait for a TLS client's first bytes, and then for its turn. A handshake needs large buffers, and a signature."""
+        """Wait for a TLS client's first bytes, and then for its turn: a handshake costs memory and time."""
         arrived = asyncio.Event()
         self._loop.add_reader(accepted.fileno(), arrived.set)
         try:
@@ -146,7 +148,7 @@ class Listener:
     def _end_handshake(
         self, connection: AdmittedConnection, accepted: socket.socket, handshake: asyncio.Task[None]
     ) -> None:
-        """Clean up after a handshake that has failed. That is the client's fault, and doesn't fill this server's log."""
+        """Clean up after a failed handshake. That is the client's fault, and isn't logged."""
         self._handshakes.discard(handshake)
         if not handshake.cancelled() and handshake.exception() is None:
             return

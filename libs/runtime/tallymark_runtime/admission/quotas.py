@@ -1,8 +1,8 @@
 """Limits the requests in progress and their size, for all callers together and for each caller.
 
-A caller may use a fraction of what the other callers leave. So one caller never takes everything, and callers that fill their
-quotas one after another each leave a rest. This is the "dynamic threshold" of Choudhury and Hahne (1998), by which network
-switches divide their buffers.
+A caller may use a fraction of what the other callers leave. So one caller never takes everything, and callers
+that fill their quotas one after another each leave a rest. This is the "dynamic threshold" of Choudhury and
+Hahne (1998), by which network switches divide their buffers.
 """
 
 from __future__ import annotations

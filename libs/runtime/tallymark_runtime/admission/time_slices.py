@@ -1,9 +1,9 @@
 """Divides the event loop's time among callers, by deficit round robin (Shreedhar and Varghese, 1995).
 
-In one iteration of the loop, a caller works until it has spent its slice. Its further work waits in a queue. Each iteration forgives
-the caller one slice, and runs queued work until the slice is spent again. An iteration without other work takes microseconds, so
-a caller that is alone loses no throughput. A caller whose last step took long waits for many iterations, in which other callers'
-requests complete.
+In one iteration of the loop, a caller works until it has spent its slice. Its further work waits in a queue.
+Each iteration forgives the caller one slice, and runs queued work until the slice is spent again. An
+iteration without other work takes microseconds, so a caller that is alone loses no throughput. A caller whose
+last step took long waits for many iterations, in which other callers' requests complete.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class TimeSlice:
     """One caller's time.
 
     Attributes:
-        length_s: how long the caller may work in one iteration. A caller with queued work gets only `SLICE_S` while
-            other callers have requests.
+        length_s: how long the caller may work in one iteration. A caller with queued work gets only
+            `SLICE_S` while other callers have requests.
         spent_s: time that the caller has spent, and that no iteration has forgiven.
         is_available: whether `spent_s` is below `length_s`.
         queue: functions that continue the caller's work, in the order in which they will run.

@@ -131,9 +131,8 @@ class ServedEndpoint(Endpoint):
 class ServerLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of one server."""
 
-    calls_per_connection_max: int = (
-        256  # under way; a node, which calls for many callers, may have `node_calls_max`
-    )
+    # Under way; a node, which calls for many callers, may have `node_calls_max`.
+    calls_per_connection_max: int = 256
     node_calls_max: int = 16_384
     calls_max: int = 4_096  # under way, of all callers but nodes; see `admission.quotas`
     call_bytes_max: int = 64 * 1024 * 1024  # of these calls

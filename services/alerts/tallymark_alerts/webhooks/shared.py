@@ -16,9 +16,8 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.process import open_files_max
 
 CONNECTIONS_MAX = 8  # to an endpoint
-ATTEMPTS_IN_ALL = (
-    2_048  # of all endpoints of an instance: each is a socket, so at most a quarter of the open files
-)
+# Of all endpoints of an instance: each is a socket, so at most a quarter of the open files.
+ATTEMPTS_IN_ALL = 2_048
 SAVE_INTERVAL_S = 1.0  # between two writes of an endpoint's progress, at least
 SAVES_PER_S = 50  # of all endpoints of an instance, about
 

@@ -25,21 +25,11 @@ _UNDER_WAY: Final = math.inf
 # The parser gets bytes up to the first blank line between these two positions, so few pipelined requests wait parsed.
 _PARSED_BYTES_MIN: Final = 512
 _PARSED_BYTES_MAX: Final = 16 * 1024
-_COSTLY_HEADERS: Final = (
-    "Transfer-Encoding",
-    "Content-Encoding",
-)  # with these, few bytes can take long to read
+# With these headers, few bytes can take long to read.
+_COSTLY_HEADERS: Final = ("Transfer-Encoding", "Content-Encoding")
 _STATUS_PREFIX: Final = b"HTTP/1.1 "
-_PROBE_DELAYS_S: Final = (
-    0.001,
-    0.004,
-    0.02,
-    0.05,
-    0.2,
-    0.5,
-    2.0,
-    5.0,
-)  # one for each further byte of the prefix
+# One delay for each further byte of the prefix.
+_PROBE_DELAYS_S: Final = (0.001, 0.004, 0.02, 0.05, 0.2, 0.5, 2.0, 5.0)
 _UNREAD_BYTES_MAX: Final = 64 * 1024  # of a body; beyond it the socket isn't read
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
