@@ -346,6 +346,7 @@ def test_no_secret_is_on_a_disk_in_plain_text(
     assert b"whsec" not in file.read(0, file.size()).tobytes()
     case.lose(snapshot if has_snapshot else None)
     case.outage.secrets = after
-    assert ("the webhook wh_1 is lost" not in case.recover()) == is_kept
+    notes = case.recover(without_secrets=after == ["b"])
+    assert ("the webhook wh_1 is lost" not in notes) == is_kept
     assert [item.value for item in case.etcd.state.range(WEBHOOK).items] == [WITH_SECRET] * is_kept
     assert len(case.keys(b"webhook_progress/")) == is_kept

@@ -70,6 +70,7 @@ class Recovery(msgspec.Struct, frozen=True):
     writer: str = ""  # the store that writes the records back
     is_done: bool = False
     notes: tuple[str, ...] = ()  # once it is done: what is missing, and what the operator has to do
+    without_secrets: bool = False  # whether it drops the records that the writer can't decrypt
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +85,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True):
     newest_uid: int = 0  # up to which the copy has every metric and feature that isn't deleted
     is_ahead: bool = False  # whether the coordinator has lost changes that the copy may have
     holders: tuple[tuple[str, ...], ...] = ()  # `holders_of` the copy
+    lacks_secret: bool = False  # whether the copy has encrypted records that the store can't decrypt
 
 
 class Step(NamedTuple):
@@ -124,7 +126,13 @@ async def last_recovery(coordinator: Coordinator) -> Recovery | None:
 
 
 async def begin_recovery(
-    coordinator: Coordinator, now_ns: int, *, seen: int = 0, without: Sequence[str] = (), keys: KeyChoice = ""
+    coordinator: Coordinator,
+    now_ns: int,
+    *,
+    seen: int = 0,
+    without: Sequence[str] = (),
+    keys: KeyChoice = "",
+    without_secrets: bool = False,
 ) -> int:
     """Raise the epoch base, and have the stores bring the coordinator's records back. Return the new base.
 
@@ -133,7 +141,8 @@ async def begin_recovery(
     _, base = await raise_base(coordinator, now_ns, seen=seen)
     item = await coordinator.get(RECOVERY)
     former = generation_of(None if item is None else decode_value(Recovery, item))
-    put = Put(RECOVERY, msgspec.msgpack.encode(Recovery(base, former, tuple(without), keys)))
+    recovery = Recovery(base, former, tuple(without), keys, without_secrets=without_secrets)
+    put = Put(RECOVERY, msgspec.msgpack.encode(recovery))
     begun = await coordinator.txn([as_read(RECOVERY, item)], [put, Delete(_OF_RECOVERY, is_prefix=True)])
     if not begun.succeeded:
         raise UnavailableError("another recovery is going on at the same time")
@@ -216,7 +225,21 @@ def next_step(recovery: Recovery, items: Sequence[KeyValue]) -> Step:
             "snapshot: recover again with `--keys revoke` to revoke all keys and require new ones, or with "
             "`--keys keep` to use the snapshot's keys"
         )
-    return Step(writer=recovery.writer or newest.node_id, uses_copy=uses_copy)
+    writer = recovery.writer or newest.node_id
+    lacking = [offer.node_id for offer in offers if offer.lacks_secret]
+    if uses_copy and writer in lacking and not recovery.without_secrets:
+        return Step(missing_secret(lacking))
+    return Step(writer=writer, uses_copy=uses_copy)
+
+
+def missing_secret(stores: Iterable[str]) -> str:
+    """Return why a recovery waits for stores that can't decrypt their copies, and the remedy."""
+    return (
+        "these stores can't decrypt the webhooks, senders and customer token secrets in their copies: "
+        f"{_named(stores)}; set TALLYMARK_CLUSTER_SECRET_FILE to the file of the secret that they had, and "
+        "start them again; if that secret is lost, recover again with `--without-secrets`, which drops "
+        "these records"
+    )
 
 
 def _missing_stores(recovery: Recovery, offers: Sequence[Offer], holders: Sequence[Sequence[str]]) -> Step:

@@ -32,6 +32,12 @@ if TYPE_CHECKING:
     help="If no store has a copy of etcd's records: keep the keys of etcd's snapshot, or revoke them and "
     "require keys.",
 )
+@click.option(
+    "--without-secrets",
+    is_flag=True,
+    help="If the cluster secret is lost: drop the webhooks, senders and customer token secrets that the "
+    "stores can't decrypt.",
+)
 @click.option("--report", is_flag=True, help="Begin no recovery: wait for the last one, and print its notes.")
 @click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
@@ -41,6 +47,7 @@ async def recover(
     coordinator_prefix: str | None,
     without: tuple[str, ...],
     keys: KeyChoice | None,
+    without_secrets: bool,
     report: bool,
     yes: bool,
 ) -> int | None:
@@ -59,11 +66,14 @@ async def recover(
     from tallymark_runtime.system.clock import RealClock
     from tallymark_runtime.system.randomness import new_random
 
-    has_options = coordinator is not None or coordinator_prefix is not None or without or keys or report
+    has_choices = without or keys or without_secrets
+    has_options = coordinator is not None or coordinator_prefix is not None or has_choices or report
     if has_options and not is_etcd(coordinator or ""):
         raise click.UsageError("name the cluster's etcd with --coordinator etcd://…")
-    if report and (without or keys):
-        raise click.UsageError("--report begins no recovery, so it takes neither --without nor --keys")
+    if report and has_choices:
+        raise click.UsageError(
+            "--report begins no recovery, so it takes no --without, --keys or --without-secrets"
+        )
     if not report and not yes and sys.stdin.isatty():
         ask("Has etcd lost its state? The cluster serves nothing until the recovery is done.")
     if coordinator is None:
@@ -74,7 +84,9 @@ async def recover(
     etcd = open_coordinator_of(settings, new_random())
     try:
         if not report:
-            await begin_recovery(etcd, RealClock().now_ns(), without=without, keys=keys or "")
+            await begin_recovery(
+                etcd, RealClock().now_ns(), without=without, keys=keys or "", without_secrets=without_secrets
+            )
         await _follow(options, etcd)
     finally:
         await etcd.close()

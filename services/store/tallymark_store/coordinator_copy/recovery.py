@@ -33,6 +33,7 @@ from tallymark_runtime.recovery.records import (
     Saved,
     generation_of,
     holders_of,
+    missing_secret,
     next_step,
     offers_in,
     read_progress,
@@ -123,9 +124,14 @@ class StoreRecovery:
                 if recovery is None or recovery.is_done:
                     break
                 record = next(item for item in items if item.key == RECOVERY)
-                if not any(item.key == key for item in items):
+                offered = next((one for one in offers_in(items) if one.node_id == self._node_id), None)
+                if offered is None:
                     own = Put(key, msgspec.msgpack.encode(await self._with_copy(offer)))
                     await put_all(self._coordinator, [*logged.puts(), own], [unchanged(record)])
+                elif offered.lacks_secret != self._lacks_secret():  # the store has other secrets by now
+                    offered = msgspec.structs.replace(offered, lacks_secret=not offered.lacks_secret)
+                    own = Put(key, msgspec.msgpack.encode(offered))
+                    await put_all(self._coordinator, [own], [unchanged(record)])
                 elif (step := next_step(recovery, items)).writer == self._node_id:
                     await self._write_back(record, offers_in(items), uses_copy=step.uses_copy)
                 else:
@@ -152,6 +158,13 @@ class StoreRecovery:
             newest_uid=copy.newest_uid,
             is_ahead=(await self._compare())[1],
             holders=holders_of(copy.items),
+            lacks_secret=self._lacks_secret(),
+        )
+
+    def _lacks_secret(self) -> bool:
+        copy = self.copy
+        return copy is not None and encryption.is_sealed(
+            encryption.reveal(copy.items, self._ports.secrets(), copy.cluster.cluster_id, [])
         )
 
     # ------------------------------------------------------------ the writer
@@ -197,6 +210,8 @@ class StoreRecovery:
         copy, now_ns = self.copy, self._ports.clock.now_ns()
         if copy is not None and (uses_copy or copy.generation == recovery.base):
             items = encryption.reveal(copy.items, self._ports.secrets(), copy.cluster.cluster_id, present)
+            if encryption.is_sealed(items) and not recovery.without_secrets:
+                raise UnavailableError(missing_secret([self._node_id]))
             merge = Merge(items, now_ns)
             merge.notes += copy.notes
         elif uses_copy:
