@@ -8,8 +8,13 @@ from __future__ import annotations
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.disk import Disk
+from tallymark_runtime.recovery.records import HOW_TO_RECOVER
 
 _CLUSTER_FILE = "CLUSTER"
+HOW_TO_REFILL = (
+    "if other stores have a majority of the replicas of each of its partitions, start the store on an empty "
+    "data directory, and they refill it; otherwise restore a backup"
+)
 
 
 def has_cluster(disk: Disk) -> bool:
@@ -27,7 +32,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
     if not has_cluster(disk):
         if disk.at("wal").list():
             raise UnavailableError(
-                f"the store's data has no file {_CLUSTER_FILE}; restore it", retriable=False
+                f"the store's data has no file {_CLUSTER_FILE}; {HOW_TO_REFILL}", retriable=False
             )
         temporary = _CLUSTER_FILE + ".new"
         file = disk.create(temporary)
@@ -41,7 +46,10 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
     file.close()
     if found != mark:
         raise UnavailableError(
-            "the store's data and the coordinator's state belong to different clusters: one of the two was lost or "
-            "replaced. Restore both from one backup; nothing was changed",
+            "the store's data and the coordinator's state belong to different clusters; nothing was "
+            "changed. Check the settings data_dir, coordinator and coordinator_prefix. If etcd was lost and "
+            "has a new cluster, as after `tallymark cluster restore`, the stores' data can be kept whole: "
+            f"stop all roles, empty etcd, and {HOW_TO_RECOVER}. Only if the stores' data or an embedded "
+            "coordinator is lost, restore both from one backup, which discards all later data",
             retriable=False,
         )

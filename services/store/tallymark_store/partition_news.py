@@ -92,7 +92,7 @@ class PartitionNews:
     def _refuse(self, partition: int, epoch: int, seen: int) -> None:
         message = (
             f"partition {partition}: the leader key has epoch {epoch}, but the log had seen {seen}: the coordinator's "
-            f"state was lost; restore it, or run `tallymark cluster recover`"
+            f"state was lost; with etcd, run `tallymark cluster recover`; otherwise restore a backup"
         )
         _log.critical("%s", message)
         error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)

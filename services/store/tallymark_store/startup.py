@@ -19,10 +19,10 @@ from tallymark_runtime.cluster.records import CLUSTER, Cluster, establish_cluste
 from tallymark_runtime.coordinator import Coordinator, Get
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.disk.reserved import Reserve, ReservedDisk
-from tallymark_runtime.recovery.records import NO_COPY, Offer
+from tallymark_runtime.recovery.records import HOW_TO_RECOVER, NO_OWN_COPY, Offer
 from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, recovery
-from tallymark_store.cluster_id_file import check_cluster, has_cluster
+from tallymark_store.cluster_id_file import HOW_TO_REFILL, check_cluster, has_cluster
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.file import Copy
 from tallymark_store.coordinator_copy.keeper import LOST
@@ -94,7 +94,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
             # With a new file in its place, the next start would take these copies for removed ones.
             raise UnavailableError(
                 f"the store's data has no file {REPLICAS}, though its log has records: the epochs that its replicas promised are "
-                f"not known; restore it, or the whole data directory",
+                f"not known; {HOW_TO_REFILL}",
                 retriable=False,
             )
         if recovering is not None:
@@ -142,7 +142,7 @@ async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreR
         return recovery
     if has_cluster(disk) and await ports.coordinator.get(CLUSTER) is None:
         # A new cluster in its place would let the other roles start, and require no keys.
-        raise UnavailableError(NO_COPY if recovery.copy is None else LOST, retriable=False)
+        raise UnavailableError(NO_OWN_COPY if recovery.copy is None else LOST, retriable=False)
     return None
 
 
@@ -176,7 +176,7 @@ async def check_revision(coordinator: Coordinator, partitions: Iterable[Partitio
     if revision < seen:
         raise UnavailableError(
             f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's state was "
-            f"lost or belongs to another store; restore it, or run `tallymark cluster recover`",
+            f"lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise restore a backup",
             retriable=False,
         )
 
@@ -232,9 +232,7 @@ def _open_replicas(disk: Disk) -> ReplicasFile:
         return ReplicasFile(disk)
     except ReplicasFileError as error:
         # Nobody knows what the copies here have promised: all of them must begin anew, or the file be restored.
-        raise UnavailableError(
-            f"{error}; restore it, or the whole data directory", retriable=False
-        ) from error
+        raise UnavailableError(f"{error}; {HOW_TO_REFILL}", retriable=False) from error
 
 
 def _recover(

@@ -40,9 +40,14 @@ LOGGED: Final = _OF_RECOVERY + b"logged/"
 _REGAINED: Final = _OF_RECOVERY + b"regained/"
 HOW_TO_RECOVER: Final = "run `tallymark cluster recover --coordinator etcd://…`"
 _RESTORE_BACKUP: Final = "restore a backup into an empty etcd with `tallymark cluster restore`"
-NO_COPY: Final = (
+_NO_COPY: Final = (
     "etcd has no cluster, and no store has a copy of its records: restore a snapshot of etcd and recover "
     f"again, or {_RESTORE_BACKUP}"
+)
+NO_OWN_COPY: Final = (
+    f"etcd has no cluster, and this store has no copy of its records: {HOW_TO_RECOVER}, and start the other "
+    "stores before this store. Only if no store has a copy, restore a snapshot of etcd and recover again, "
+    f"or {_RESTORE_BACKUP}"
 )
 _NAMED_MAX: Final = 10  # nodes in a sentence
 
@@ -203,7 +208,7 @@ def next_step(recovery: Recovery, items: Sequence[KeyValue]) -> Step:
     newest = max(offers, key=lambda offer: (offer.copied or (-1, -1), offer.node_id))
     uses_copy = own is None or any(offer.is_ahead for offer in offers)
     if uses_copy and newest.copied is None:
-        return _refused(NO_COPY)
+        return _refused(_NO_COPY)
     if (
         waiting := _missing_stores(recovery, offers, newest.holders if uses_copy else holders_of(items))
     ).waits:

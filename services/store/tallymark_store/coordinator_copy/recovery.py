@@ -26,7 +26,7 @@ from tallymark_runtime.recovery.logged import Logged
 from tallymark_runtime.recovery.merge import Merge
 from tallymark_runtime.recovery.records import (
     LOGGED,
-    NO_COPY,
+    NO_OWN_COPY,
     OFFERS,
     Offer,
     Recovery,
@@ -105,7 +105,7 @@ class StoreRecovery:
             if known:
                 return known[0]
             if has_data:
-                raise UnavailableError(NO_COPY, retriable=False)
+                raise UnavailableError(NO_OWN_COPY, retriable=False)
             await self._wait("no store with data has started yet")
         return self.copy.cluster
 
