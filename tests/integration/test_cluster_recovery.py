@@ -10,7 +10,7 @@ from cluster import Cluster
 from cluster_load import World
 from processes import POLL_SECONDS
 
-from tallymark import AggType, AsyncClient, Event, MetricSchema, NotAllowedError
+from tallymark import AggType, AsyncClient, Event, MetricSchema, NotAllowedError, TallymarkError
 from tallymark_runtime.cluster.records import METRICS, metric_of
 from tallymark_runtime.recovery.kinds import AWAITED, DELAYED, NOT_COPIED, kind_of
 
@@ -47,6 +47,14 @@ async def wait_refused(cluster: Cluster) -> None:
         raise AssertionError("a store runs, though etcd has forgotten what the store knows") from None
     for store in cluster.stores:
         assert "`tallymark cluster recover --coordinator" in store.output()
+
+
+async def list_until_refused(client: AsyncClient) -> None:
+    """List the metrics until the gateway has noticed that etcd is empty."""
+    async with asyncio.timeout(NOTICE_SECONDS_MAX):
+        while True:
+            await client.metrics.list()
+            await asyncio.sleep(POLL_SECONDS)
 
 
 async def test_etcd_put_back_to_an_old_state(world: World):
@@ -138,6 +146,13 @@ async def test_the_manuals_procedure_on_an_empty_etcd(tmp_path):
         shutil.rmtree(cluster.etcd.data)
         await cluster.etcd.start()
         await wait_refused(cluster)
+        assert all("on disk: run `tallymark cluster recover" in store.output() for store in cluster.stores)
+        async with AsyncClient(cluster.addresses, key=admin, timeout=1) as client:
+            with pytest.raises(TallymarkError, match="cluster recover"):
+                await list_until_refused(client)
+        with pytest.raises(NotAllowedError):
+            async with AsyncClient(cluster.addresses) as client:
+                await client.metrics.list()
         assert not any(
             b"tok-51" in (store.data / "store/COORDINATOR").read_bytes() for store in cluster.stores
         )

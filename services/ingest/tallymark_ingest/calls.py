@@ -269,6 +269,8 @@ class GatewayCalls:
 
     async def answer(self, connection: ServerConnection, call: Call) -> Message | None:
         """Answer a call; return None if a gateway has no answer to it."""
+        if not isinstance(call, ClusterRecover):  # which has an error of its own that nobody retries
+            self.cluster.check_not_lost()
         covered = self._grants(connection).metrics
         try:
             with self._audited.auditing(connection, call):

@@ -59,6 +59,9 @@ from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 
+_WATCH_S: Final = 1.0  # between two questions whether the coordinator has the cluster
+_LOST: Final = f"etcd no longer has this gateway's cluster: stop all roles, and {HOW_TO_RECOVER}"
+
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _NEAR_MAX: Final = 3  # similar names that an error suggests
 _ASK_S: Final = 2.0  # how long a store may take to give its status
@@ -119,9 +122,36 @@ class ClusterAdmin:
         self._rng = rng
         self._software = software
         self._peers: dict[str, PeerClient] = {}  # by address
+        self._is_lost = False  # whether the coordinator lacked the cluster when it last answered
+        self._watcher: asyncio.Task[None] | None = None
+
+    def watch(self) -> None:
+        """Keep asking whether the coordinator has the cluster: its watches don't report a lost state."""
+
+        async def ask() -> None:
+            while True:
+                await asyncio.sleep(_WATCH_S)
+                with contextlib.suppress(TallymarkError):
+                    self._is_lost = await self._has_lost_cluster()
+
+        self._watcher = asyncio.get_running_loop().create_task(ask())
+
+    async def _has_lost_cluster(self) -> bool:
+        item = await self._coordinator.get(CLUSTER)
+        return bool(self._lasting_id) and (
+            item is None or decode_value(Cluster, item).lasting_id != self._lasting_id
+        )
+
+    def check_not_lost(self) -> None:
+        """Raise UnavailableError while `watch` finds that the coordinator has lost the cluster."""
+        if self._is_lost:
+            raise UnavailableError(_LOST)
 
     async def close(self) -> None:
-        """Close the connections to stores."""
+        """Stop watching, and close the connections to stores."""
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.gather(self._watcher, return_exceptions=True)
         peers, self._peers = list(self._peers.values()), {}
         for peer in peers:
             await peer.close()
@@ -272,12 +302,9 @@ class ClusterAdmin:
             InvalidRequestError: this gateway's clock is wrong, or the coordinator has lost the cluster.
             UnavailableError: the coordinator can't be reached.
         """
-        item = await self._coordinator.get(CLUSTER)
-        if self._lasting_id and (item is None or decode_value(Cluster, item).lasting_id != self._lasting_id):
+        if await self._has_lost_cluster():
             # Such a coordinator has no keys either, by which the gateway could tell an administrator.
-            raise InvalidRequestError(
-                f"etcd no longer has this gateway's cluster: stop all roles, and {HOW_TO_RECOVER}"
-            )
+            raise InvalidRequestError(_LOST)
         seen = 0
         try:
             answers = await self._ask_stores(await self._read())

@@ -52,6 +52,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     moves: tuple[Move, ...] = ()  # that the cluster has come from
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS  # of the cluster; clients ask for it
     lasting_id: str = ""  # of the cluster; clients name it in the files of their outboxes
+    watches_cluster: bool = False  # whether the coordinator can lose the cluster while the gateway runs
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which clients reach this gateway, if not the one it listens on
     gateways: list[str] = []  # further addresses for clients, beside those registered with the coordinator

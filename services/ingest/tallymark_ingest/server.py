@@ -149,6 +149,8 @@ class GatewayServer(HandlerBase):
         self.address = await self._server.start(self._config.listen)
         with contextlib.suppress(UnavailableError):
             await self._calls.runner.start()
+        if self._config.watches_cluster:
+            self.cluster.watch()
         self._bills.start()
         self._calls.moved_credits.start()
 

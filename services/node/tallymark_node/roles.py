@@ -77,6 +77,7 @@ def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerC
         moves=cluster.moves,
         dedup_window_ns=cluster.dedup_window_ns,
         lasting_id=cluster.lasting_id,
+        watches_cluster=is_etcd(settings.coordinator),
         listen=listen,
         advertise=settings.advertise,
         erasure_list=settings.erasure_list,

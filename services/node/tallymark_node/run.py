@@ -56,6 +56,7 @@ class Role:
         moving: says when the cluster has moved away.
         grpc_address: of gRPC health and administration; "" without them.
         recovering: set when a recovery of etcd has begun: the role must stop, and start again.
+        needs_recovery: says whether the role has failed because etcd has lost its state.
     """
 
     def __init__(
@@ -66,7 +67,9 @@ class Role:
         moving: MoveCatalog,
         grpc_address: str,
         recovering: asyncio.Event,
+        needs_recovery: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.needs_recovery = needs_recovery
         self.recovering = recovering
         self.grpc_address = grpc_address
         self.address = address
@@ -152,6 +155,7 @@ async def running(
                 moving,
                 grpc,
                 await _watch_recovery(stack, coordinator, settings),
+                stores.node.needs_recovery,
             )
             return
         coordinator = monitor.counted(role, FencedCoordinator(_remote(settings)))

@@ -186,6 +186,10 @@ class StoreNode:
                 f"not every partition has a leader: {'; '.join(reasons) or 'the partitions are not assigned to stores yet'}"
             ) from None
 
+    def needs_recovery(self) -> bool:
+        """Return whether the store has failed because the coordinator has lost its state."""
+        return self._copy_keeper is not None and self._copy_keeper.is_lost
+
     async def hand_over(self) -> None:
         """Have other members take over what this store leads, then answer calls that wait for alert records."""
         if self.parts is None:

@@ -197,7 +197,9 @@ class KeyCatalog(Catalog):
         """Take a key, the secrets or the switch. A record that can't be read grants nothing."""
         try:
             if item.key == REQUIRED:
-                self.is_required = decode_value(Required, item).required
+                # A switch from before the known revision is that of a coordinator that has gone back.
+                stays_required = self.is_required and item.mod_revision <= self.revision
+                self.is_required = decode_value(Required, item).required or stays_required
                 self.heard_ns = self._clock.monotonic_ns()
             elif item.key == SECRETS:
                 self.secrets = decode_value(TokenSecrets, item).secrets
@@ -214,12 +216,10 @@ class KeyCatalog(Catalog):
         self.granted[record.digest] = grants_of(record)
 
     def on_delete(self, item: KeyValue) -> None:
-        """Forget a key, the secrets or the switch."""
-        if item.key == REQUIRED:
-            self.is_required = False
-        elif item.key == SECRETS:
+        """Forget a key or the secrets. The switch stays: only a loss or a recovery removes its record."""
+        if item.key == SECRETS:
             self.secrets = []
-        else:
+        elif item.key.startswith(KEYS):
             self._drop(item.key)
 
     def _drop(self, key: bytes) -> None:
@@ -341,7 +341,10 @@ class Access:
         if _is_among(caller.digest, self._admins):
             return self._narrowed(EVERYTHING, caller)
         if required and self._clock.monotonic_ns() - self.catalog.heard_ns > STALE_S * 1e9:
-            raise UnavailableError("the key can't be verified because the coordinator is unreachable")
+            raise UnavailableError(
+                "the key can't be verified because the coordinator is unreachable, or has lost its state "
+                "(see `tallymark cluster recover`)"
+            )
         record = self.catalog.by_digest.get(caller.digest)
         if record is None:
             raise NotAllowedError("the key isn't known to this cluster, or was revoked")

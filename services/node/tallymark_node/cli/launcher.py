@@ -119,6 +119,7 @@ async def until(
     failed: tuple[asyncio.Event, ...],
     report: Callable[[str], object] = print_progress,
     also: tuple[asyncio.Event, ...] = (),
+    needs_recovery: Callable[[], bool] = lambda: False,
 ) -> int:
     """Wait until one of the events is set. Return the exit status: 0 unless it was one of `failed`."""
     import asyncio
@@ -139,6 +140,9 @@ async def until(
             task.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
     if any(event.is_set() for event in failed):
-        report("the store failed; see above. All acknowledged events are on disk: start it again")
+        from tallymark_runtime.recovery.records import HOW_TO_RECOVER
+
+        remedy = f"{HOW_TO_RECOVER}, then start it again" if needs_recovery() else "start it again"
+        report(f"the store failed; see above. All acknowledged events are on disk: {remedy}")
         return 1
     return 0

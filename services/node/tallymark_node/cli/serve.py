@@ -252,7 +252,13 @@ async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
                 settle()
                 click.echo(f"ready {role}={running.address} {_telemetry(running.monitor.address)}".rstrip())
                 _end_once_moved(running.moving, report, after_s=_LAST_NEWS_S)
-                status = await until(stop, running.failed, report, also=(running.recovering,))
+                status = await until(
+                    stop,
+                    running.failed,
+                    report,
+                    also=(running.recovering,),
+                    needs_recovery=running.needs_recovery,
+                )
             if status or stop.is_set():
                 return status
             report("a recovery of etcd has begun: starting again")

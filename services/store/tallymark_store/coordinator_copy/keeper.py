@@ -63,9 +63,13 @@ class CopyKeeper:
         ports: the surroundings.
         disk: the store's folder.
         failed: set when the coordinator has lost its state.
+
+    Attributes:
+        is_lost: whether the keeper has set `failed` because a recovery is needed.
     """
 
     def __init__(self, node_id: str, ports: Ports, disk: Disk, failed: asyncio.Event) -> None:
+        self.is_lost = False
         self._key = saved_key(node_id)
         self._ports = ports
         self._disk = disk
@@ -135,6 +139,7 @@ class CopyKeeper:
         is_behind = (generation_of(recovery), saved.number) < (self._generation, self._number)
         if is_behind or now.revision < known or not clusters:
             _log.critical("%s", LOST)
+            self.is_lost = True
             self._failed.set()
             return False
         secrets = list(self._ports.secrets())
