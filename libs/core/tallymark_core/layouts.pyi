@@ -646,6 +646,31 @@ class Feature:
     UNMEASURED_NS: int
     WORDS: int
 
+class Term:
+    KIND: int
+    PERIOD: int
+    PERIOD_START: int
+    PERIOD_END: int
+    EVERY: int
+    ANCHOR_NS: int
+    ZONE: int
+    WORDS: int
+
+class FeatureTerms:
+    TERMS: int
+    TERMS_START: int
+    TERMS_END: int
+    ZONE: int
+    BEGINS_NS: int
+    WORDS: int
+
+class Outline:
+    TERMS: int
+    TERMS_START: int
+    TERMS_END: int
+    IS_WHOLE: int
+    WORDS: int
+
 class LedgerCounters:
     GRANTS: int
     CHANGES: int
@@ -659,6 +684,7 @@ class LedgerCounters:
     USAGE_CHANGES: int
     NEED_SOURCE: int
     HAS_STALE: int
+    HAS_TERMS: int
     WORDS: int
 
 class Shape:

@@ -5,6 +5,7 @@
 
 #define SECOND_NS 1000000000ll
 #define DAY_S 86400ll
+#define MEAN_MONTH_S 2629746ll
 #define OFFSET_S_MAX (26 * 3600ll)
 #define MARGIN_NS (3 * DAY_S * SECOND_NS)
 
@@ -54,9 +55,21 @@ static int64_t changes_until(zone_table zone, int64_t seconds) {
     return low;
 }
 
-/* Return the first second at which the clock reads a day's 00:00 or later. Days count from 1970-01-01. */
-static int64_t day_start(zone_table zone, int64_t day) {
-    int64_t reading = day * DAY_S;
+static zone_table zone_of(const int64_t *table) {
+    return (zone_table){table[0], table + 1, table + 1 + table[0]};
+}
+
+static int64_t floor_divide(int64_t number, int64_t divisor) {
+    return number / divisor - (number % divisor < 0);
+}
+
+/* Return what the clock reads at a second, in seconds from 1970-01-01 00:00. */
+static int64_t reading_at(zone_table zone, int64_t seconds) {
+    return seconds + zone.offsets[changes_until(zone, seconds)];
+}
+
+/* Return the first second at which the clock has a reading, or a later one. */
+static int64_t shown_from(zone_table zone, int64_t reading) {
     for (int64_t index = changes_until(zone, reading - OFFSET_S_MAX);; index++) {
         int64_t start = reading - zone.offsets[index];
         if (index > 0) start = max_i64(start, zone.instants[index - 1]);
@@ -64,9 +77,19 @@ static int64_t day_start(zone_table zone, int64_t day) {
     }
 }
 
+/* Return the first second of a day. Days count from 1970-01-01. */
+static int64_t day_start(zone_table zone, int64_t day) {
+    return shown_from(zone, day * DAY_S);
+}
+
+/* Return an instant, or the end of time if that is earlier. */
+static int64_t instant_of(int64_t seconds, int64_t rest_ns) {
+    return seconds > (TIME_END - rest_ns) / SECOND_NS ? TIME_END : seconds * SECOND_NS + rest_ns;
+}
+
 tm_interval local_days(const int64_t *table, int64_t time, bool is_week) {
-    zone_table zone = {table[0], table + 1, table + 1 + table[0]};
-    int64_t seconds = time / SECOND_NS, day = (seconds + zone.offsets[changes_until(zone, seconds)]) / DAY_S;
+    zone_table zone = zone_of(table);
+    int64_t seconds = time / SECOND_NS, day = floor_divide(reading_at(zone, seconds), DAY_S);
     while (day_start(zone, day + 1) <= seconds) day++; /* the clocks were set back across midnight */
     if (is_week) day -= (day + 3) % 7;                 /* day 0 is a Thursday */
     return (tm_interval){day_start(zone, day) * SECOND_NS, day_start(zone, day + (is_week ? 7 : 1)) * SECOND_NS};
@@ -78,20 +101,57 @@ static int64_t first_day(int64_t month) {
     return 365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 - 719468;
 }
 
-static int64_t cycle_start(zone_table zone, int64_t month, int64_t day) {
-    return day_start(zone, min_i64(first_day(month) + day, first_day(month + 1)) - 1);
+/* Return the month that has a day. */
+static int64_t month_with(int64_t day) {
+    int64_t month = (int64_t)1970 * 12 + day * DAY_S / MEAN_MONTH_S + 2;
+    while (first_day(month) > day) month--;
+    return month;
 }
 
-/* Return the month from a day of the calendar on that has an instant. */
-static tm_interval cycle_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
-    const int64_t *table = billings->zones + billings->zone_starts[billing->zone];
-    zone_table zone = {table[0], table + 1, table + 1 + table[0]};
-    int64_t seconds = time / SECOND_NS - (time % SECOND_NS < 0), month = (int64_t)1970 * 12 + seconds / 2629746 + 1;
-    while (cycle_start(zone, month, billing->day) > seconds) month--;
-    while (cycle_start(zone, month + 1, billing->day) <= seconds) month++;
-    int64_t end = cycle_start(zone, month + 1, billing->day);
+/* Return a day of a month, from 1 on; the last day of a shorter month. */
+static int64_t day_in(int64_t month, int64_t day) {
+    return min_i64(first_day(month) + day, first_day(month + 1)) - 1;
+}
+
+/* Return the period of `length` months from a day of the calendar on that has an instant. Years begin in January. */
+static tm_interval months_from(zone_table zone, int64_t day, int64_t length, int64_t time) {
+    int64_t seconds = floor_divide(time, SECOND_NS);
+    int64_t month = ((int64_t)1970 * 12 + seconds / MEAN_MONTH_S + 1) / length * length;
+    while (day_start(zone, day_in(month, day)) > seconds) month -= length;
+    while (day_start(zone, day_in(month + length, day)) <= seconds) month += length;
     return (tm_interval){
-        cycle_start(zone, month, billing->day) * SECOND_NS, end > TIME_END / SECOND_NS ? TIME_END : end * SECOND_NS};
+        day_start(zone, day_in(month, day)) * SECOND_NS, instant_of(day_start(zone, day_in(month + length, day)), 0)};
+}
+
+tm_interval local_months(const int64_t *table, int64_t time, bool is_year) {
+    return months_from(zone_of(table), 1, is_year ? 12 : 1, time);
+}
+
+/* Return the month of a billing that has an instant. */
+static tm_interval cycle_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
+    return months_from(zone_of(billings->zones + billings->zone_starts[billing->zone]), billing->day, 1, time);
+}
+
+/* Return when a window begins, of windows that count from 0 at an anchor. */
+static int64_t window_start(zone_table zone, int64_t anchor_ns, int64_t every, int64_t number) {
+    if (number == 0) return anchor_ns;
+    int64_t seconds = floor_divide(anchor_ns, SECOND_NS), reading = reading_at(zone, seconds);
+    int64_t day = floor_divide(reading, DAY_S), begins = day + number;
+    if (every != EVERY_DAY) {
+        int64_t month = month_with(day);
+        begins = day_in(month + number * (every == EVERY_YEAR ? 12 : 1), day - first_day(month) + 1);
+    }
+    return instant_of(shown_from(zone, reading + (begins - day) * DAY_S), anchor_ns - seconds * SECOND_NS);
+}
+
+tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t every, int64_t time) {
+    zone_table zone = zone_of(table);
+    int64_t length_s = every == EVERY_DAY ? DAY_S : MEAN_MONTH_S * (every == EVERY_YEAR ? 12 : 1);
+    int64_t number = (time / SECOND_NS - anchor_ns / SECOND_NS) / length_s;
+    while (number > 0 && window_start(zone, anchor_ns, every, number) > time) number--;
+    while (window_start(zone, anchor_ns, every, number + 1) <= time) number++;
+    return (tm_interval){
+        window_start(zone, anchor_ns, every, number), window_start(zone, anchor_ns, every, number + 1)};
 }
 
 /* ---------------------------------------------------------------- an account's months */

@@ -408,7 +408,7 @@ int64_t tm_judge_caps(
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
     use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost, request.over,
-        0, false};
+        0, false, NULL};
     const tm_cap *rules;
     int64_t need = prepare(caps, ledger, &event, &rules);
     if (need) return need;
@@ -439,7 +439,8 @@ int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8
     int64_t length, int64_t stored_ns, int64_t offset) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
-    use event = {offset, request.now_ns, request.time, request.account, request.feature, request.cost, 0, 0, false};
+    use event = {
+        offset, request.now_ns, request.time, request.account, request.feature, request.cost, 0, 0, false, NULL};
     const tm_cap *rule;
     int64_t need = prepare(caps, ledger, &event, &rule);
     for (tm_shape shape = {0, 0, 0}; !need && rule->shape.checksum; shape = rule->shape, rule++) {

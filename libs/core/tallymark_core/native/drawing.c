@@ -6,7 +6,7 @@
  *
  * From rules 12 on, only an event of the running interval draws for good. Any other event makes a recount due (ADR 35).
  */
-#include "ledger.h"
+#include "usage_index.h"
 
 /* ---------------------------------------------------------------- what a grant has */
 
@@ -15,7 +15,7 @@ static inline bool is_default(const tm_grant *grant) {
 }
 
 static inline bool replaces_default(const tm_grant *grant) {
-    return grant->every != EVERY_ADDED && !(grant->every & EVERY_ADD_ON);
+    return takes_place_of_default(grant->every);
 }
 
 static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
@@ -382,12 +382,12 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
 
 bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time, int64_t place,
     int64_t offset, int64_t append_ns) {
-    return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place, 0, false});
+    return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place, 0, false, NULL});
 }
 
 bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost, int64_t time,
     int64_t offset, int64_t append_ns) {
-    use event = {offset, append_ns, time, account, feature, cost, offset, source, false};
+    use event = {offset, append_ns, time, account, feature, cost, offset, source, false, NULL};
     chain grants;
     if (!find_chain(ledger, &event, &grants)) return false;
     int64_t row = usage_of(ledger, &event, grants.first);
@@ -400,7 +400,7 @@ bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int
 int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last, int64_t feature,
     int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {
-        use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset, 0, false};
+        use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset, 0, false, NULL};
         chain grants;
         if (tm_first_grant(ledger, event.account, feature) < 0) continue;
         if (!find_chain(ledger, &event, &grants)) break;
@@ -469,13 +469,17 @@ bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, in
 int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const int64_t *kept,
     const tm_ledger *ledger) {
-    for (int64_t i = first; i < last; i++) {
+    usage_indexes indexes = {0};
+    int64_t i = first;
+    for (; i < last; i++) {
         use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.cost > 0 && ledger->features[event.feature].has_books)
             event.cost = clamped(event.cost) - (kept ? kept[i] : 0);
-        if (event.cost > 0 && !draw_event(ledger, &event)) return i;
+        event.indexes = &indexes;
+        if (event.cost > 0 && !draw_event(ledger, &event)) break;
     }
-    return last;
+    free_indexes(&indexes);
+    return min_i64(i, last);
 }

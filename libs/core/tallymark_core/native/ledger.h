@@ -1,5 +1,5 @@
 /* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has months and marks,
- * `usage.c` what a recount replays. */
+ * `usage.c` what a recount replays, `intervals.c` the times that its rows cover. */
 #ifndef TM_LEDGER_H
 #define TM_LEDGER_H
 
@@ -8,6 +8,8 @@
 #include "thresholds.h"
 
 #define ENDLESS ((wide)1 << 126) /* stands for UNLIMITED in sums */
+
+typedef struct usage_indexes usage_indexes;
 
 /* An event's use of a feature. */
 typedef struct {
@@ -20,6 +22,7 @@ typedef struct {
     int64_t place;  /* the event's own offset */
     int64_t source; /* as in `tm_draw`, like the next field */
     bool is_staged;
+    usage_indexes *indexes; /* that the events of one call share; NULL: there are none */
 } use;
 
 /* What an account has of a feature at an instant. */
@@ -39,6 +42,18 @@ typedef struct {
 
 static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
     return (int64_t)ledger->grants[row].next - 1;
+}
+
+static inline int64_t first_usage(const tm_ledger *ledger, int64_t first) {
+    return (int64_t)ledger->annexes[first].history.usage - 1;
+}
+
+static inline int64_t next_usage(const tm_ledger *ledger, int64_t row) {
+    return (int64_t)ledger->usages[row].next - 1;
+}
+
+static inline bool takes_place_of_default(int64_t every) {
+    return every != EVERY_ADDED && !(every & EVERY_ADD_ON);
 }
 
 static inline bool is_in_force(const tm_grant *grant, int64_t time) {
@@ -72,7 +87,13 @@ int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
 /* Do the work of `tm_review_books` for a chain whose windows all have the append time. */
 void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
 
-/* Return the usage row that accepts an event; -1 if the caller has to add it (`counters->need`). */
+/* Write the interval that has an instant, for a chain whose windows all have the append time. Return false if terms are lacking. */
+bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found);
+
+/* Drop the outline of a chain that gets its first usage row of a source, if that source has terms of its own. */
+void forget_outline(const tm_ledger *ledger, int64_t first, int64_t source);
+
+/* Return the usage row that accepts an event, which may be new; -1 if the caller has to give terms (`counters->need`). */
 int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first);
 
 /* Return the usage row for an event of the running interval, which has begun at `since`. */

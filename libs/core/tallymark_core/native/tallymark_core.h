@@ -815,13 +815,16 @@ TM_LONG int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_
 /* Write a shard anew from its old entries. */
 TM_LONG void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint64_t *old, int64_t old_capacity);
 
-/* ---------------------------------------------------------------- the ledger: ledger.c, drawing.c, books.c, usage.c */
+/* ---------------------------------------------------------------- the ledger: ledger.c, drawing.c, books.c, usage.c, intervals.c */
 
 #define UNLIMITED (-1ll) /* an amount */
 #define NOTHING (-2ll)
 
 enum {
-    EVERY_DEFAULT = 4, /* of a feature's default allowance; 0 to 3: never anew, each day, month, year */
+    EVERY_DAY = 1, /* 0: never anew */
+    EVERY_MONTH = 2,
+    EVERY_YEAR = 3,
+    EVERY_DEFAULT = 4, /* of a feature's default allowance */
     EVERY_ADDED = 5,   /* not recurring, and beside the default allowance; any other grant takes its place */
     EVERY_PLAN = 8,    /* added to 0 to 3: the grant follows from a subscription */
     EVERY_ADD_ON = 16  /* added to that: the grant is beside the default allowance */
@@ -994,6 +997,35 @@ typedef struct {
     int64_t unmeasured_ns;               /* usage rows may lack events that were stored before this instant */
 } tm_feature;
 
+enum {
+    TERM_INSTANT, /* intervals end at `period.start` */
+    TERM_WINDOW,  /* a window that doesn't follow the calendar, of the next term of a later kind */
+    TERM_GRANT,   /* a grant is in force during `period` */
+    TERM_DEFAULT  /* so is the default allowance, unless a grant among the earlier terms takes its place */
+};
+
+/* Something that divides event time into intervals. */
+typedef struct {
+    int64_t kind;
+    tm_interval period;
+    int64_t every;     /* as in `tm_grant`; of a default allowance 0 to 3 */
+    int64_t anchor_ns; /* from which a grant's windows follow each other */
+    int64_t zone;      /* where the feature's zone lies in `zones` */
+} tm_term;
+
+/* The terms that all accounts have of a feature. */
+typedef struct {
+    tm_interval terms; /* a range of the ledger's */
+    int64_t zone;      /* as in `tm_term` */
+    int64_t begins_ns; /* from when on the feature applies to an account without an earlier grant */
+} tm_feature_terms;
+
+/* The terms of an account and a feature that the rows of their grants lack. */
+typedef struct {
+    tm_interval terms; /* a range of the ledger's; an end of 0: there is no outline */
+    int64_t is_whole;  /* whether these are all terms, also those of the rows and the feature */
+} tm_outline;
+
 typedef struct {
     int64_t grants;  /* rows in use, as in the next fields */
     int64_t changes; /* by records that aren't committed */
@@ -1005,8 +1037,9 @@ typedef struct {
     int64_t due_ns;  /* no book is due earlier */
     int64_t usages;  /* rows in use, as in the next field */
     int64_t usage_changes;
-    int64_t need_source; /* a usage row of this source is needed, in place of a month; -1: none */
+    int64_t need_source; /* terms are needed for a usage row of this source, in place of a month; -1: none */
     int64_t has_stale;   /* whether some account may be due for a recount; the leader clears it */
+    int64_t has_terms;   /* whether the ledger's fields from `terms` on are up to date */
 } tm_ledger_counters;
 
 typedef struct {
@@ -1033,6 +1066,15 @@ typedef struct {
     const tm_feature *features;
     tm_ledger_counters *counters;
     uint64_t seed;
+    const tm_term *terms;
+    const int64_t *zones;
+    const tm_feature_terms *feature_terms;
+    tm_outline *outlines; /* by the first grant of a chain */
+    int64_t outline_count;
+    const uint64_t *outlined_accounts; /* rising; those with windows that don't follow the calendar */
+    int64_t outlined_account_count;
+    const uint64_t *partial_loads; /* rising; the sources that count only for some periods */
+    int64_t partial_load_count;
 } tm_ledger;
 
 /* ---------------------------------------------------------------- caps */
@@ -1202,8 +1244,8 @@ TM_LONG int64_t tm_make_stale(
 TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
 /* Add a free usage row to the chain that a grant begins, and return the row. There is room for it, and for two changes of each kind. */
 TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
-/* Return a source's first usage row within an interval, of the chain that a grant begins; else its first free row, or -1. */
-TM_QUICK int64_t tm_find_usage(const tm_ledger *ledger, int64_t first, int64_t source, int64_t start, int64_t end);
+/* Return how many usage rows the chain has that a grant begins. */
+TM_QUICK int64_t tm_count_usages(const tm_ledger *ledger, int64_t first);
 /* Return whether a usage row of the chain that a grant begins has, or accepts, events of an instant or later. */
 TM_QUICK bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time);
 /* Remember a usage row as `tm_keep_grant` does a grant. */

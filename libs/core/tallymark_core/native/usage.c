@@ -1,13 +1,5 @@
 /* Usage rows: what an account's events have cost, by interval of event time. The leader replays them in a recount (ADR 35). */
-#include "ledger.h"
-
-static inline int64_t first_usage(const tm_ledger *ledger, int64_t first) {
-    return (int64_t)ledger->annexes[first].history.usage - 1;
-}
-
-static inline int64_t next_usage(const tm_ledger *ledger, int64_t row) {
-    return (int64_t)ledger->usages[row].next - 1;
-}
+#include "usage_index.h"
 
 void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
     ledger->usage_changes[ledger->counters->usage_changes++] = (tm_usage_change){offset, row, ledger->usages[row]};
@@ -25,33 +17,99 @@ int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     return row;
 }
 
-int64_t tm_find_usage(const tm_ledger *ledger, int64_t first, int64_t source, int64_t start, int64_t end) {
+static inline bool is_free(const tm_usage *usage) {
+    return usage->last_ns == -1 && !usage->period.start && !usage->period.end && !usage->source &&
+           !to_wide(usage->cost) && !to_wide(usage->over);
+}
+
+/* Return a source's first usage row within an interval; else the chain's first free row, or -1. */
+static int64_t find_usage(const tm_ledger *ledger, int64_t first, int64_t source, tm_interval within) {
     int64_t free_row = -1;
     for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];
         tm_interval period = usage->period;
-        if (usage->source == source && start <= period.start && period.start < period.end && period.end <= end)
+        if (usage->source == source && within.start <= period.start && period.start < period.end &&
+            period.end <= within.end)
             return row;
-        if (free_row < 0 && usage->last_ns == -1 && !period.start && !period.end && !usage->source &&
-            !to_wide(usage->cost) && !to_wide(usage->over))
-            free_row = row;
+        if (free_row < 0 && is_free(usage)) free_row = row;
     }
     return free_row;
 }
 
-int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first) {
-    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
-        const tm_usage *usage = &ledger->usages[row];
-        if (usage->source == event->source && usage->period.start <= event->time && event->time < usage->period.end)
-            return row;
+/* Write as much of an event's interval as has passed. Return false if the caller has to give terms. */
+static bool passed_interval(const tm_ledger *ledger, const use *event, int64_t first, tm_interval *interval) {
+    if (interval_of(ledger, first, event->time, interval)) {
+        interval->end = min_i64(interval->end, event->append_ns + 1);
+        return true;
     }
     ledger->counters->need = first;
     ledger->counters->need_ns = event->time;
     ledger->counters->need_source = event->source;
-    return -1;
+    return false;
+}
+
+/* Have the row that `find_usage` has found, or else a new one, accept an event's interval. */
+static int64_t open_usage(const tm_ledger *ledger, const use *event, int64_t first, int64_t row, tm_interval interval) {
+    if (row < 0)
+        row = tm_add_usage(ledger, event->offset, first);
+    else
+        tm_keep_usage(ledger, event->offset, row);
+    tm_usage *usage = &ledger->usages[row];
+    if (is_free(usage)) usage->last_ns = event->time;
+    usage->period = interval;
+    usage->source = (uint32_t)event->source;
+    return row;
+}
+
+/* Do the work of `usage_of` with an index that has some row. */
+static int64_t indexed_usage(const tm_ledger *ledger, const use *event, int64_t first, usage_index *index) {
+    usage_entry *entries = index->entries;
+    int64_t low = entries_until(index, event->time);
+    if (low > 0 && event->time < entries[low - 1].period.end) return entries[low - 1].row;
+    tm_interval interval;
+    if (!passed_interval(ledger, event, first, &interval)) return -1;
+    int64_t high = entries_until(index, interval.end - 1); /* the entries [low, high) overlap the interval */
+    while (low > 0 && entries[low - 1].period.end > interval.start) low--;
+    if (low == high) {
+        while (index->free_row >= 0 && !is_free(&ledger->usages[index->free_row]))
+            index->free_row = next_usage(ledger, index->free_row);
+        int64_t row = open_usage(ledger, event, first, index->free_row, interval);
+        insert_entry(index, low, (usage_entry){interval, row});
+        return row;
+    }
+    if (low + 1 == high && interval.start <= entries[low].period.start && entries[low].period.end <= interval.end) {
+        entries[low].period = interval;
+        return open_usage(ledger, event, first, entries[low].row, interval);
+    }
+    drop_index(index);
+    return open_usage(ledger, event, first, find_usage(ledger, first, event->source, interval), interval);
+}
+
+int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first) {
+    usage_index *index = index_of(event->indexes, first);
+    if (index && index->source == event->source && index->count) return indexed_usage(ledger, event, first, index);
+    if (index && index->source == event->source) drop_index(index);
+    bool has_source = false;
+    int64_t row = first_usage(ledger, first), walked = 0;
+    for (; row >= 0; row = next_usage(ledger, row), walked++) {
+        const tm_usage *usage = &ledger->usages[row];
+        if (usage->source != event->source) continue;
+        if (usage->period.start <= event->time && event->time < usage->period.end) break;
+        has_source = true;
+    }
+    if (row < 0) {
+        tm_interval interval;
+        if (!passed_interval(ledger, event, first, &interval)) return -1;
+        if (!has_source) forget_outline(ledger, first, event->source);
+        row = open_usage(ledger, event, first, find_usage(ledger, first, event->source, interval), interval);
+    }
+    if (walked >= LONG_WALK) note_long_walk(event->indexes, ledger, first, event->source);
+    return row;
 }
 
 int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, int64_t since) {
+    usage_index *index = index_of(event->indexes, first);
+    if (index) drop_index(index); /* the event may widen its row */
     int64_t row = first_usage(ledger, first);
     for (; row >= 0; row = next_usage(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];
@@ -70,6 +128,12 @@ void add_to_usage(const tm_ledger *ledger, const use *event, int64_t row, wide o
     usage->last_ns = max_i64(usage->last_ns, event->time);
     add_to(&usage->cost, event->cost);
     add_to(&usage->over, over);
+}
+
+int64_t tm_count_usages(const tm_ledger *ledger, int64_t first) {
+    int64_t count = 0;
+    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) count++;
+    return count;
 }
 
 bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time) {

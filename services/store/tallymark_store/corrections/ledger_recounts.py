@@ -21,6 +21,9 @@ _log = logging.getLogger(__name__)
 
 _ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
 _WORK_A_TURN: Final = 300  # `Replay.work`, for accounts with long histories
+# A request takes several turns of the loop. After a recount of so much work, a pause lets requests finish before the next recount.
+_LONG_WORK: Final = 1_000
+_PAUSE_S: Final = 0.05
 
 
 class LedgerRecounts:
@@ -54,7 +57,7 @@ class LedgerRecounts:
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         if len(due) <= _ACCOUNTS_A_TURN:  # most reads are of one account, and wait for nothing
-            unmeasured, rest = self._write(partition, due)
+            unmeasured, rest, _ = self._write(partition, due)
             due = [*unmeasured, *rest]
         if due:
             await asyncio.shield(share(self._recount(partition, due)))
@@ -87,9 +90,9 @@ class LedgerRecounts:
             rest = chains[first : first + _ACCOUNTS_A_TURN]
             while rest:
                 self._check_generation(partition, generation)
-                found, rest = self._write(partition, rest, measured, gives_up=gives_up)
+                found, rest, work = self._write(partition, rest, measured, gives_up=gives_up)
                 unmeasured |= found
-                await asyncio.sleep(0)
+                await asyncio.sleep(_PAUSE_S if work >= _LONG_WORK else 0)
         return unmeasured
 
     def _check_generation(self, partition: Partition, generation: int) -> None:

@@ -24,7 +24,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.partition import judge
 from tallymark_store.partition.ledger.postings import metric_keys
-from tallymark_store.partition.ledger.replay import replay
+from tallymark_store.partition.ledger.replay import expected_work, replay
 from tallymark_store.partition.ledger.usage_rows import UsageRow
 from tallymark_store.partition.ledger_changes import DropPostings, Recount
 from tallymark_store.partition.ledger_records import due_review, posting_record
@@ -42,6 +42,7 @@ _AGAIN_S: Final = 0.02  # after a look that has found something: more may be due
 _POSTED_MAX: Final = 16_384  # postings in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # between two recounts that late events of one account cause
 _EARLY_MAX: Final = 50  # in that time
+_EARLY_WORK: Final = 2_000  # `Replay.work` of these recounts, in all partitions together
 _URGENT_MAX: Final = 200  # recounts right behind one record
 _URGENT_WORK: Final = 3_000  # `Replay.work` of these recounts: about a tenth of a second
 
@@ -53,6 +54,7 @@ class Recounted(NamedTuple):
 
     unmeasured: dict[Chain, Period]  # the times that have to be measured
     rest: list[Chain]  # that weren't recounted
+    work: int  # as in `Replay`
 
 
 class LedgerKeeper:
@@ -68,6 +70,8 @@ class LedgerKeeper:
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
+        self._early_work = 0  # of the recounts that late events have caused since the next field's instant
+        self._early_since_s = -math.inf
         # By partition and account, the places of features whose urgent recounts have given way to other callers.
         self._overdue: dict[int, dict[int, set[int]]] = {}
 
@@ -116,7 +120,7 @@ class LedgerKeeper:
                     del overdue[account]
 
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
-        """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few.
+        """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few short ones.
 
         The `urgent` ones are left out. They are recounted anyway, as after a void, and that must not make their next late event wait.
         """
@@ -127,8 +131,17 @@ class LedgerKeeper:
             return []
         grants = partition.judged.ledger.tables.made_stale(offset)[: _EARLY_MAX - len(recent)]
         chains = zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True)
-        found = [chain for chain in chains if chain not in recent and chain not in urgent]
-        recent |= dict.fromkeys(found, now_s)
+        if self._early_since_s <= now_s - RECOUNT_INTERVAL_S:
+            self._early_work, self._early_since_s = 0, now_s
+        found = []
+        for chain in chains:
+            if chain in recent or chain in urgent:
+                continue
+            work = expected_work(partition.judged.ledger, *chain)
+            if self._early_work + work <= _EARLY_WORK:
+                self._early_work += work
+                recent[chain] = now_s
+                found.append(chain)
         return found
 
     def not_just_recounted(self, chains: Sequence[Chain]) -> list[Chain]:
@@ -159,17 +172,18 @@ class LedgerKeeper:
         ledger.learn(partition.judged.schemas)
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         rest: list[Chain] = []
+        done = 0
         for place in sorted({place for _, place in due}):
             now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
             sealed_ns = self.sealed_ns(partition, ledger.features[place])
             found = []
             for account in (account for account, own in due if own == place):
-                if work <= 0:
+                if done >= work:
                     rest.append((account, place))
                     continue
                 rows = measured.get(account, ())
                 found.append(replay(ledger, account, place, now_ns, sealed_ns, rows, gives_up=gives_up))
-                work -= found[-1].work
+                done += found[-1].work
             if not found:
                 continue
             change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
@@ -179,7 +193,7 @@ class LedgerKeeper:
             self._forget(partition, set(chains).difference(rest))
         while ledger.features and ledger.postings and self._post_some(partition):
             pass
-        return Recounted(unmeasured, rest)
+        return Recounted(unmeasured, rest, done)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
         """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""

@@ -14,6 +14,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     subscriptions      each account's plans over time; `plan_grants` derives grants from them, and `plan_rows` keeps their rows
     versions           rates and default allowances by event time; `terms` does the same for an account's grants, using `notes`
     usage_rows         the cost of events by interval; `replay` recounts them, starting from the balances in `openings`
+    outlines           what the core needs besides the rows of grants to find the intervals of late events
     given_back         refunds for voided events of features that aren't recounted; `corrected_uses` handles corrected events
     first_billing      aligns an account's rows with its billing day (`fold.billings`)
     months             reads what accounts used in each month

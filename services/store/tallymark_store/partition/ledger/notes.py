@@ -72,11 +72,16 @@ def revised_amount(amount: int, difference: int) -> int:
 
 
 class Notes:
-    """The notes of one ledger."""
+    """The notes of one ledger.
+
+    Attributes:
+        kept_accounts: the account of each `KeptWindow`, also of those that were taken back.
+    """
 
     def __init__(self, encoded: bytes = b"") -> None:
         """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
         self.all: list[Note] = []
+        self.kept_accounts: list[int] = []
         self._by_chain: dict[tuple[int, int], list[Note]] = {}
         for note in msgspec.msgpack.decode(encoded, type=list[Note]) if encoded else ():
             self.add(note)
@@ -84,6 +89,8 @@ class Notes:
     def add(self, note: Note) -> None:
         """Add a note of the log's last record."""
         self.all.append(note)
+        if isinstance(note, KeptWindow):
+            self.kept_accounts.append(note.account)
         self._by_chain.setdefault((note.account, note.place), []).append(note)
 
     def of(self, account: int, place: int, kind: type[N]) -> list[N]:

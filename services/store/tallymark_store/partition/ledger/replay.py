@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
@@ -77,6 +78,16 @@ def replay(
     return _Replayer(ledger, account, place, gives_up=gives_up).run(measured, now_ns, sealed_ns)
 
 
+def expected_work(ledger: Ledger, account: int, place: int) -> int:
+    """Return about the `Replay.work` of an account's recount."""
+    grants = list(ledger.tables.chain(account, place))
+    return _work_of(core.count_usages(ledger.tables.native, grants[0]), len(grants))
+
+
+def _work_of(row_count: int, source_count: int) -> int:
+    return (1 + row_count) * (1 + source_count // 8)
+
+
 def kept_usage(ledger: Ledger, account: int, place: int, key: int) -> int:
     """Return the usage with which the first window of a plan grant begins. The grant has started."""
     return _Replayer(ledger, account, place, gives_up=True).kept_usage(key)
@@ -130,9 +141,7 @@ class _Replayer:
         sources = self._terms.sources
         windows = sum(1 + len(one.carried) // 30 for source in sources for one in source.counters)
         terms = sum(len(source.terms) for source in sources)
-        return Replay(
-            recount, unmeasured, (1 + len(self._stored)) * (1 + len(sources) // 8) + windows + terms
-        )
+        return Replay(recount, unmeasured, _work_of(len(self._stored), len(sources)) + windows + terms)
 
     def kept_usage(self, key: int) -> int:
         """Replay the rows, and return `Counter.kept` of a plan grant's first window."""

@@ -65,6 +65,7 @@ from tallymark_store.partition.ledger.grant_events import GrantEvents, read_gran
 from tallymark_store.partition.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
 from tallymark_store.partition.ledger.notes import FormerTerms, KeptWindow, Notes, Revised, revised_amount
 from tallymark_store.partition.ledger.openings import Openings
+from tallymark_store.partition.ledger.outlines import Outlines
 from tallymark_store.partition.ledger.plan_grants import PlanGrant, features_of, grants_of, grants_of_group
 from tallymark_store.partition.ledger.plan_rows import PlanRows, same_rows
 from tallymark_store.partition.ledger.postings import PRODUCER, Postings
@@ -73,7 +74,7 @@ from tallymark_store.partition.ledger.reservations import Held, Reservations
 from tallymark_store.partition.ledger.subscriptions import Subscriptions, phases_from
 from tallymark_store.partition.ledger.tables import HARD, Rows, Tables, number_of
 from tallymark_store.partition.ledger.terms import DEFAULT
-from tallymark_store.partition.ledger.usage_rows import make_usage_row, take_recount, usage_rows
+from tallymark_store.partition.ledger.usage_rows import take_recount, usage_rows
 from tallymark_store.partition.ledger.versions import OWN, Beginning, Charge, Usage, UsageSlot, Versions
 from tallymark_store.partition.ledger.windows import AccountPlans, GrantWindows
 from tallymark_store.partition.ledger_changes import (
@@ -135,6 +136,7 @@ class Ledger:
         self._places: dict[int, int] = {}  # of the features, by uid
         self._rows = FeatureRows([], self.versions)
         self._metrics = MetricUses()
+        self._outlines = Outlines(self)
         self._room: Ints = np.zeros(4, np.int64)  # what the core writes about one account
 
     @property
@@ -621,12 +623,8 @@ class Ledger:
                 offset,
                 append_ns,
             )
-            while (
-                cost.amount > 0
-                and not self.features[place].deleted
-                and not core.draw_cost(self.tables.native, *use)
-            ):
-                self._serve_need(offset, append_ns)
+            if cost.amount > 0 and not self.features[place].deleted:
+                self._complete(lambda: core.draw_cost(self.tables.native, *use), offset, append_ns)
 
         return CorrectedUses(self, offset, append_ns, give_back, draw).take(step)
 
@@ -648,8 +646,8 @@ class Ledger:
             return
         if (account, place) not in self.urgent:
             self._review([account], place, offset, append_ns)
-        while not core.add_cost(self.tables.native, account, place, source, cost, time_ns, offset, append_ns):
-            self._serve_need(offset, append_ns)
+        use = account, place, source, cost, time_ns, offset, append_ns
+        self._complete(lambda: core.add_cost(self.tables.native, *use), offset, append_ns)
         self.urgent[account, place] = None
 
     def measured_ns(self, account: int, place: int) -> int:
@@ -771,12 +769,25 @@ class Ledger:
         append_ns: int,
     ) -> None:
         tables = self.tables
-        while (
-            first := core.draw_events(
-                data, columns, verdicts, first, last, base_offset, append_ns, slots, kept, tables.native
-            )
-        ) < last:
-            self._serve_need(base_offset, append_ns)
+        try:
+            while (
+                first := core.draw_events(
+                    data, columns, verdicts, first, last, base_offset, append_ns, slots, kept, tables.native
+                )
+            ) < last:
+                self._serve_need(base_offset, append_ns)
+        finally:
+            if self._outlines.is_in_use:
+                self._outlines.forget()
+
+    def _complete(self, step: Callable[[], bool], offset: int, append_ns: int) -> None:
+        """Repeat a call of the core until the core needs nothing more."""
+        try:
+            while not step():
+                self._serve_need(offset, append_ns)
+        finally:
+            if self._outlines.is_in_use:
+                self._outlines.forget()
 
     def _review(
         self, accounts: npt.ArrayLike, place: int, offset: int, append_ns: int, *, arms: bool = True
@@ -794,15 +805,16 @@ class Ledger:
             self._serve_need(offset, append_ns)
 
     def _serve_need(self, offset: int, append_ns: int) -> None:
-        """Make the window, the month, the usage row or the room for which the core has stopped."""
+        """Make the window, the month, the terms or the room for which the core has stopped."""
         tables = self.tables
-        row, time_ns = tables.counters[LedgerCounters.NEED : LedgerCounters.NEED_NS + 1].tolist()
-        source = int(tables.counters[LedgerCounters.NEED_SOURCE])
-        tables.counters[[LedgerCounters.NEED, LedgerCounters.NEED_SOURCE]] = -1
+        counters = tables.counters
+        row, time_ns = counters.item(LedgerCounters.NEED), counters.item(LedgerCounters.NEED_NS)
+        source = counters.item(LedgerCounters.NEED_SOURCE)
+        counters[LedgerCounters.NEED] = counters[LedgerCounters.NEED_SOURCE] = -1
         if row < 0:
             tables.enlarge()
         elif source >= 0:
-            make_usage_row(self, row, source, time_ns, offset, append_ns)
+            self._outlines.serve(row)
         elif time_ns < 0:
             self._renew(row, offset, append_ns)
         else:

@@ -79,17 +79,15 @@ class Source(msgspec.Struct):
 class AccountTerms:
     """The grants of one account and feature. Windows begin unused, or as the opening balance has them.
 
-    Without `carries`, nothing is rolled over: that is enough to find intervals, and needs no earlier windows.
-
     Attributes:
         sources: the grants, and last the default allowance.
         applies_ns: earlier usage is neither used nor over.
+        instants: rising; at which a grant, its terms or a load begins or ends.
         opening_months: MONTH.
     """
 
-    def __init__(self, ledger: Ledger, account: int, place: int, *, carries: bool = True) -> None:
+    def __init__(self, ledger: Ledger, account: int, place: int) -> None:
         self._ledger, self._account, self._place = ledger, account, place
-        self._carries = carries
         self._months = ledger.billings.months_of(account)
         self._windows = GrantWindows(ledger.features[place], self._months)
         self._beginning = ledger.versions.beginnings[place]
@@ -105,7 +103,7 @@ class AccountTerms:
         if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
             for load in set(ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()):
                 instants.update(self.load_spans(load))
-        self._instants = sorted(instants)
+        self.instants = sorted(instants)
         grants, self.opening_months = ledger.openings.of(account, place)
         self._opened = self._open(grants)
 
@@ -224,7 +222,7 @@ class AccountTerms:
 
     def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
         """Make a plan grant's window that has an instant. With a rollover, the windows before it come first, but for unused ones."""
-        counters, rolls_over = source.counters, self._carries and plan.rolls_over
+        counters, rolls_over = source.counters, plan.rolls_over
         while True:
             last = counters[-1] if counters and rolls_over else None
             period = self._windows.plan_window(
@@ -278,9 +276,12 @@ class AccountTerms:
         return self._ledger.month_of(self._account, self._place, time_ns)
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
-        """Return the time around an instant of a month in which the order of events makes no difference."""
-        following = bisect_right(self._instants, time_ns)
-        bounds = [month.start_ns, month.end_ns, *self._instants[max(following - 1, 0) : following + 1]]
+        """Return the time around an instant of a month in which the order of events makes no difference.
+
+        The core has the same rules (`intervals.c`).
+        """
+        following = bisect_right(self.instants, time_ns)
+        bounds = [month.start_ns, month.end_ns, *self.instants[max(following - 1, 0) : following + 1]]
         for source in self.in_force(time_ns):
             counter = self.counter(source, time_ns)
             bounds += counter.start_ns, counter.end_ns

@@ -14,7 +14,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.plan_rows import PlanRows
 from tallymark_store.partition.ledger.tables import HARD, Rows, Tables, number_of
-from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms
+from tallymark_store.partition.ledger.terms import DEFAULT
 from tallymark_store.partition.ledger.windows import PlanState, Window, Windows
 from tallymark_store.partition.ledger_changes import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
 
@@ -51,24 +51,6 @@ def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
     stored = tables.keep_usage(offset, row)
     stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
     stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
-
-
-def make_usage_row(
-    ledger: Ledger, first: int, source: int, time_ns: int, offset: int, append_ns: int
-) -> None:
-    """Have a usage row of the chain that a grant begins accept an instant, and as much of its interval as has passed."""
-    tables = ledger.tables
-    head = tables.grants[first]
-    terms = AccountTerms(ledger, int(head["account"]), int(head["feature"]), carries=False)
-    interval = terms.interval_at(time_ns, terms.month_at(time_ns))
-    start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
-    row = core.find_usage(tables.native, first, source, start_ns, end_ns)
-    if row < 0:
-        row = core.add_usage(tables.ready(), offset, first)
-    elif (usage := _read(tables.usages, row)) != FREE:
-        _write(tables, offset, row, usage._replace(start_ns=start_ns, end_ns=end_ns))
-        return
-    _write(tables, offset, row, UsageRow(start_ns, end_ns, time_ns, source, 0))
 
 
 def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int) -> None:

@@ -152,14 +152,18 @@ class GrantWindows:
         if every in {"day", "month"}:
             base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
             return months.month_at(time_ns, base) if every == "month" else months.day_at(time_ns, base)
+        if every is None:
+            return Period(plan.earlier[0].start_ns if plan.earlier else plan.starts_ns, TIME_END_NS)
+        return self._year_at(self.years_from(plan), time_ns)
+
+    def years_from(self, plan: PlanGrant) -> int:
+        """Return the instant from which the years of a plan grant follow each other."""
         terms = [*plan.earlier, Period(plan.starts_ns, plan.expires_ns)]
         first_ns = terms[0].start_ns
-        if every is None:
-            return Period(first_ns, TIME_END_NS)
         for before, term in pairwise(terms):
             if term.start_ns >= self._year_at(first_ns, before.end_ns - 1).end_ns:
                 first_ns = term.start_ns
-        return self._year_at(first_ns, time_ns)
+        return first_ns
 
     def _year_at(self, first_ns: int, time_ns: int) -> Period:
         """Return the year that has an instant, of years that begin at an instant and then at 00:00 on its anniversaries."""
