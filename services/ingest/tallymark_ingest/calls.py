@@ -269,8 +269,9 @@ class GatewayCalls:
 
     async def answer(self, connection: ServerConnection, call: Call) -> Message | None:
         """Answer a call; return None if a gateway has no answer to it."""
-        if not isinstance(call, ClusterRecover):  # which has an error of its own that nobody retries
-            self.cluster.check_not_lost()
+        if isinstance(call, ClusterRecover):  # the remedy for what the next two lines refuse
+            return await self.cluster.answer(call)
+        self.cluster.check_not_lost()
         covered = self._grants(connection).metrics
         try:
             with self._audited.auditing(connection, call):
@@ -373,12 +374,7 @@ class GatewayCalls:
             return await self._keys.answer(call, self._grants(connection), issuer)
         if isinstance(
             call,
-            ClusterStatus
-            | ClusterDrain
-            | ClusterRebalance
-            | ClusterReplace
-            | ClusterRecover
-            | ClusterEndRestore,
+            ClusterStatus | ClusterDrain | ClusterRebalance | ClusterReplace | ClusterEndRestore,
         ):
             return await self.cluster.answer(call)
         if isinstance(

@@ -132,7 +132,9 @@ class StoreNode:
             spawn=self._background.spawn,
         )
         parts.copies.adopt(opened.foundings, opened.outdated)
-        await check_revision(ports.coordinator, parts.store.partitions.values())
+        await check_revision(
+            ports.coordinator, parts.store.partitions.values(), marks=config.copies_coordinator
+        )
         if config.copies_coordinator:
             self._copy_keeper = CopyKeeper(config.node_id, ports, opened.disk, self.failed)
             await self._copy_keeper.start()

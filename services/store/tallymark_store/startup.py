@@ -13,9 +13,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.auth.access import OUTDATED
 from tallymark_runtime.cluster.assignments import FOUNDING
 from tallymark_runtime.cluster.epochs import read_base
-from tallymark_runtime.cluster.records import CLUSTER, Cluster, establish_cluster, node_key
+from tallymark_runtime.cluster.records import CLUSTER, RECOVERY, Cluster, establish_cluster, node_key
 from tallymark_runtime.coordinator import Coordinator, Get
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.disk.reserved import Reserve, ReservedDisk
@@ -27,6 +28,7 @@ from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.file import Copy
 from tallymark_store.coordinator_copy.keeper import LOST
 from tallymark_store.coordinator_copy.logs import logged_in
+from tallymark_store.coordinator_copy.outdated import mark_if_outdated, mark_outdated
 from tallymark_store.coordinator_copy.recovery import StoreRecovery
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ports import Ports
@@ -138,11 +140,18 @@ async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreR
     if not config.copies_coordinator:
         return None
     recovery = StoreRecovery(config.node_id, ports, disk)
+    await mark_if_outdated(ports.coordinator, recovery.copy)
     if await recovery.is_due():
         return recovery
     if has_cluster(disk) and await ports.coordinator.get(CLUSTER) is None:
         # A new cluster in its place would let the other roles start, and require no keys.
         raise UnavailableError(NO_OWN_COPY if recovery.copy is None else LOST, retriable=False)
+    if await ports.coordinator.get(OUTDATED) is not None:
+        # The store would copy the old records, and a recovery would take that copy for the newest.
+        raise UnavailableError(
+            f"a store has found that etcd has gone back to an earlier state: {HOW_TO_RECOVER}",
+            retriable=False,
+        )
     return None
 
 
@@ -161,19 +170,22 @@ async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[i
     }
 
 
-async def check_revision(coordinator: Coordinator, partitions: Iterable[Partition]) -> None:
+async def check_revision(coordinator: Coordinator, partitions: Iterable[Partition], *, marks: bool) -> None:
     """Refuse a coordinator that has seen less than the log: its state was lost, or restored from a backup.
 
     Revisions only rise. So uids that such a coordinator gives to new metrics stand for other metrics in the log.
+    With `marks`, the other roles are told: the log is known to be of the coordinator's cluster.
 
     Raises:
         UnavailableError: it has seen less, or can't be reached.
     """
     seen = max((seen_revision(partition) for partition in partitions), default=0)
     # With a read in it: a member that is behind may answer a transaction without one.
-    now = await coordinator.txn([], [Get(CLUSTER)])
+    now = await coordinator.txn([], [Get(RECOVERY)])
     revision = now.revision + (await read_base(coordinator)).base
     if revision < seen:
+        if marks:
+            await mark_outdated(coordinator, next(iter(now.results[0]), None))
         raise UnavailableError(
             f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's state was "
             f"lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise restore a backup",

@@ -7,6 +7,10 @@ rejects calls that use a key, with a retriable error.
     access/key/<name>     `KeyRecord`
     access/secrets        `TokenSecrets`
     access/required       `Required`; until this record requires keys, a caller without a key may do everything
+    access/outdated       no value: a store has found that the coordinator has gone back to an earlier state
+
+Outdated records may lack a revocation, or that keys are required. Until a recovery has replaced them,
+only nodes and admin keys are served, and the call that begins a recovery.
 
 A caller that presents a key is always limited to that key's rights, so keys can be tested before they are required.
 """
@@ -49,7 +53,7 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.messages import Call, FrameType, TakeWithdraw
+from tallymark_protocol.messages import Call, ClusterRecover, FrameType, TakeWithdraw
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.rules.access import (
     EVERYTHING,
@@ -78,6 +82,7 @@ ACCESS: Final = b"access/"
 KEYS: Final = ACCESS + b"key/"
 SECRETS: Final = ACCESS + b"secrets"
 REQUIRED: Final = ACCESS + b"required"
+OUTDATED: Final = ACCESS + b"outdated"
 
 _RESERVING_MAX: Final = 64  # events of a chunk that are looked at one by one
 _CORRECTING_MAX: Final = 64  # events of a chunk that are looked at one by one
@@ -153,6 +158,7 @@ class KeyCatalog(Catalog):
 
     Attributes:
         is_required: whether the cluster serves only callers with a key.
+        is_outdated: whether the coordinator has gone back, and isn't recovered yet.
         secrets: sign customer tokens.
         by_digest: the keys.
         granted: by digest, what each key allows.
@@ -162,6 +168,7 @@ class KeyCatalog(Catalog):
     def __init__(self, coordinator: Coordinator, clock: Clock) -> None:
         super().__init__(coordinator, ACCESS)
         self.is_required = False
+        self.is_outdated = False
         self.secrets: list[bytes] = []
         self.by_digest: dict[bytes, KeyRecord] = {}
         self.granted: dict[bytes, Grants] = {}
@@ -201,6 +208,8 @@ class KeyCatalog(Catalog):
                 stays_required = self.is_required and item.mod_revision <= self.revision
                 self.is_required = decode_value(Required, item).required or stays_required
                 self.heard_ns = self._clock.monotonic_ns()
+            elif item.key == OUTDATED:
+                self.is_outdated = True
             elif item.key == SECRETS:
                 self.secrets = decode_value(TokenSecrets, item).secrets
             elif item.key.startswith(KEYS):
@@ -210,14 +219,21 @@ class KeyCatalog(Catalog):
             _log.error("ignoring an unreadable access control record: %s", error.message)
             self.is_required = self.is_required or item.key == REQUIRED
 
+    @property
+    def is_open(self) -> bool:
+        """Whether callers without a key may do everything."""
+        return not (self.is_required or self.is_outdated)
+
     def take(self, record: KeyRecord) -> None:
         """Know a key from now on."""
         self.by_digest[record.digest] = record
         self.granted[record.digest] = grants_of(record)
 
     def on_delete(self, item: KeyValue) -> None:
-        """Forget a key or the secrets. The switch stays: only a loss or a recovery removes its record."""
-        if item.key == SECRETS:
+        """Forget a record. The switch stays: only a loss or a recovery removes its record."""
+        if item.key == OUTDATED:
+            self.is_outdated = False
+        elif item.key == SECRETS:
             self.secrets = []
         elif item.key.startswith(KEYS):
             self._drop(item.key)
@@ -309,20 +325,31 @@ class Access:
 
     def is_open_to(self, caller: Caller | None) -> bool:
         """Return whether a caller may do everything: a node, or anybody without a key while the cluster serves everybody."""
-        return caller is _NODE or ((caller is ANYBODY or caller is None) and not self.catalog.is_required)
+        return caller is _NODE or ((caller is ANYBODY or caller is None) and self.catalog.is_open)
 
     def takes_bundles_of(self, caller: Caller | None) -> bool:
         """Return whether a caller may send what stores send each other."""
-        return not self.catalog.is_required or (caller is not None and caller.is_node)
+        return self.catalog.is_open or (caller is not None and caller.is_node)
 
     def grants(self, caller: Caller | None) -> Grants:
         """Return what a caller may do now.
 
         Raises:
             NotAllowedError: nothing.
-            UnavailableError: the role is cut off from the coordinator, and can't know.
+            UnavailableError: the role is cut off from the coordinator, or its records are outdated.
         """
         caller = caller or ANYBODY
+        if self.catalog.is_outdated and not (
+            caller.is_node or (caller.claims is None and _is_among(caller.digest, self._admins))
+        ):
+            raise UnavailableError(
+                "access can't be verified because etcd has gone back to an earlier state: run "
+                "`tallymark cluster recover --coordinator etcd://…`"
+            )
+        return self._recorded_grants(caller)
+
+    def _recorded_grants(self, caller: Caller) -> Grants:
+        """Return what the records allow a caller, even if they are outdated."""
         if caller.is_node:
             return EVERYTHING
         required = self.catalog.is_required
@@ -375,8 +402,10 @@ class Access:
 
     def check(self, caller: Caller | None, call: Call) -> None:
         """Refuse a call that its caller may not make. Raises as `grants` does."""
-        if not self.is_open_to(caller):
-            check_call(self.grants(caller), call)
+        if self.is_open_to(caller):
+            return
+        is_remedy = isinstance(call, ClusterRecover)
+        check_call(self._recorded_grants(caller or ANYBODY) if is_remedy else self.grants(caller), call)
 
     def check_frame_type(self, caller: Caller | None, kind: int) -> None:
         """Refuse a request that its caller may not make, whatever its body says. Raises as `grants` does."""

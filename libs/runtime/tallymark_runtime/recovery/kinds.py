@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tallymark_runtime.auth.access import OUTDATED
 from tallymark_runtime.coordinator import KeyValue
 
 # Stores copy a change at once, and its caller waits for that (`saved_changes`).
@@ -60,5 +61,5 @@ def kind_of(key: bytes) -> bytes:
 
 
 def is_copied(item: KeyValue) -> bool:
-    """Return whether stores copy a record."""
-    return not item.lease and kind_of(item.key) in AWAITED + DELAYED
+    """Return whether stores copy a record. `OUTDATED` describes the coordinator's own history."""
+    return not item.lease and item.key != OUTDATED and kind_of(item.key) in AWAITED + DELAYED

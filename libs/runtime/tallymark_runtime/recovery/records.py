@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.auth.access import ACCESS
+from tallymark_runtime.auth.access import ACCESS, OUTDATED
 from tallymark_runtime.catalogs.plans import PLANS
 from tallymark_runtime.cluster.assignments import ASSIGNMENTS, COPIES, Assignment, ReplicaRecord
 from tallymark_runtime.cluster.epochs import raise_base
@@ -221,7 +221,7 @@ def next_step(recovery: Recovery, items: Sequence[KeyValue]) -> Step:
             f"the clock was wrong: the epoch base is {recovery.base}, and the stores have reached {seen}: "
             "correct the clock, and recover again"
         )
-    may_have_keys = any(item.key.startswith(ACCESS) for item in items) or any(
+    may_have_keys = any(item.key.startswith(ACCESS) and item.key != OUTDATED for item in items) or any(
         offer.is_protected for offer in offers
     )
     if newest.copied is None and may_have_keys and not recovery.keys:

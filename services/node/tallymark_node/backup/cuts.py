@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_runtime.auth.access import OUTDATED
 from tallymark_runtime.catalogs.joins import JOINS
 from tallymark_runtime.catalogs.operations import RECORDS
 from tallymark_runtime.catalogs.plans import PLANS
@@ -209,7 +210,8 @@ class Cutter:
                     "no backup was made: metrics, loads, features, operations or leaders changed during every attempt to "
                     f"read the partitions, most recently the key {changed!r}; try again when there are fewer changes"
                 )
-            yield Cut([item for item in before.items if not item.lease], after.revision, loans)
+            lasting = [item for item in before.items if not item.lease and item.key != OUTDATED]
+            yield Cut(lasting, after.revision, loans)
         finally:
             keeping.cancel()
             await asyncio.gather(*(loan.end() for loan in loans))

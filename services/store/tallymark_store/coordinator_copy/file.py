@@ -32,6 +32,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     revision: int  # 0: a recovery has made the records, and may not have written them back yet
     newest_uid: int  # `items` has every metric and feature up to this uid that isn't deleted
     number: int = 0  # as in `Saved`
+    node_id: str = ""  # of the store whose `Saved` has had the number
     notes: tuple[str, ...] = ()  # of the recovery that has made the records
 
     @property

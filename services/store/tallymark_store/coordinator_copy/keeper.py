@@ -30,6 +30,7 @@ from tallymark_runtime.recovery.records import (
     saved_key,
 )
 from tallymark_store.coordinator_copy.file import Copy, read_copy, write_copy
+from tallymark_store.coordinator_copy.outdated import mark_if_outdated
 from tallymark_store.engine.ports import Ports
 
 _log = logging.getLogger(__name__)
@@ -70,6 +71,7 @@ class CopyKeeper:
 
     def __init__(self, node_id: str, ports: Ports, disk: Disk, failed: asyncio.Event) -> None:
         self.is_lost = False
+        self._node_id = node_id
         self._key = saved_key(node_id)
         self._ports = ports
         self._disk = disk
@@ -99,6 +101,7 @@ class CopyKeeper:
         self._number = _saved_in(self._records.item(self._key)).number
         copy = read_copy(self._disk, lambda _: None)  # `StoreRecovery` has reported any damage
         if copy is not None and copy.is_ahead_of(self._generation, self._number):
+            await mark_if_outdated(self._ports.coordinator, copy)
             raise UnavailableError(LOST, retriable=False)
 
     async def close(self) -> None:
@@ -140,7 +143,10 @@ class CopyKeeper:
         if is_behind or now.revision < known or not clusters:
             _log.critical("%s", LOST)
             self.is_lost = True
-            self._failed.set()
+            try:
+                await mark_if_outdated(coordinator, read_copy(self._disk, lambda _: None))
+            finally:
+                self._failed.set()
             return False
         secrets = list(self._ports.secrets())
         if not self._has_changes and secrets == self._secrets:
@@ -176,6 +182,7 @@ class CopyKeeper:
             revision=records.revision,
             newest_uid=records.revision + (0 if base is None else decode_value(EpochBase, base).base),
             number=number,
+            node_id=self._node_id,
         )
 
 
