@@ -207,6 +207,14 @@ async def test_a_few_bytes_dont_keep_an_anonymous_connection_ahead_of_a_newer_on
     assert closed(clients) == [0]
 
 
+async def test_strangers_that_wait_for_the_server_dont_lock_a_new_connection_out():
+    admission = Admission(Limit(10, 2, 2, 2))
+    clients = [Client(admission, ANONYMOUS_CALLERS) for _ in range(2)]
+    for client in clients:
+        client.is_working, client.connection.is_new = True, False
+    assert closed([*clients, Client(admission, ANONYMOUS_CALLERS)]) == [0]
+
+
 async def test_a_full_server_takes_from_strangers_before_keys_and_from_nodes_last():
     admission = Admission(Limit(12, 12, 12, 12))
     nodes, shop, strangers = (

@@ -39,6 +39,9 @@ class Transport(asyncio.Transport):
     def write(self, data):
         self.sent += data
 
+    def writelines(self, parts):
+        self.write(b"".join(parts))
+
     def pause_reading(self):
         self.reads = False
 

@@ -29,7 +29,9 @@ _MIB: Final = 1024 * 1024
 KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
 # Charged for each byte of a large read: the loop has received and decrypted it unmeasured.
 _BYTE_S: Final = 4e-9
-_READ_BYTES_MAX: Final = 16 * 1024  # passed on at once, for tokens and anonymous callers
+# Passed on at once. A new connection's first read precedes its key's time slice, so it must be short.
+_READ_BYTES_MAX: Final = 4 * 1024
+_KEY_READ_BYTES_MAX: Final = 64 * 1024
 _RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
 _RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
 _CANDIDATES_MAX: Final = 32  # connections that one eviction examines
@@ -121,7 +123,7 @@ class _Usage(TimeSlice):
         self.suspended: dict[AdmittedConnection, None] | None = None
         self.is_limited = caller.kind >= CallerKind.KEY
         self.is_identified = caller.kind is not CallerKind.ANONYMOUS
-        self.read_bytes_max = _READ_BYTES_MAX if caller.kind >= CallerKind.TOKEN else None
+        self.read_bytes_max = _READ_BYTES_MAX if caller.kind >= CallerKind.TOKEN else _KEY_READ_BYTES_MAX
 
 
 class Admission:
@@ -373,11 +375,8 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             if not usage.is_available or usage.suspended is not None:
                 self._deliver_later()
                 break
-            data, most = self._undelivered, usage.read_bytes_max
-            if most is None or len(data) <= most:
-                self._undelivered = b""
-            else:
-                data, self._undelivered = data[:most], data[most:]
+            most = usage.read_bytes_max
+            data, self._undelivered = self._undelivered[:most], self._undelivered[most:]
             began = self._clock()
             self._protocol.data_received(data)
             self.charge(self._clock() - began + len(data) * _BYTE_S)
@@ -441,7 +440,9 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     @property
     def _is_working(self) -> bool:
-        return self._socket is not None and cast("ServedProtocol", self._protocol).is_working
+        """Whether the client waits for work that is worth finishing, which a known stranger's isn't."""
+        is_wanted = self._socket is not None and (self._usage.is_identified or self.is_new)
+        return is_wanted and cast("ServedProtocol", self._protocol).is_working
 
     def _close_for(self, reason: str) -> None:
         self._leave()

@@ -16,8 +16,10 @@ from typing import Any, Final, Protocol
 SLICE_S: Final = 0.004
 _UNNOTICED_S: Final = 0.002  # less spent time isn't worth a callback of the loop
 _DEBT_S_MAX: Final = 0.5  # a longer time may be a pause of the whole process
-# A task that is woken runs in the next iteration, so its time isn't known while the queue is served.
+# A task that is woken runs in the next iteration, so its time isn't known while the queue is served. It is
+# charged this in advance, or about as much as its caller's last long step took.
 _WAKING_S: Final = 0.000_25
+_FADING: Final = 0.9  # of that estimate, with each task that is woken
 _SHARED_ITERATIONS: Final = 32  # in which another caller's request completes
 
 Work = Callable[[], None]
@@ -31,6 +33,7 @@ class TimeSlice:
             `SLICE_S` while other callers have requests.
         spent_s: time that the caller has spent, and that no iteration has forgiven.
         is_available: whether `spent_s` is below `length_s`.
+        step_s: the estimate for a task's next step.
         queue: functions that continue the caller's work, in the order in which they will run.
         urgent: the same, for work that runs before all of `queue`.
     """
@@ -39,6 +42,7 @@ class TimeSlice:
         self.length_s = length_s
         self.spent_s = 0.0
         self.is_available = True
+        self.step_s = _WAKING_S
         self.queue: OrderedDict[Work, None] = OrderedDict()
         self.urgent: OrderedDict[Work, None] = OrderedDict()
 
@@ -139,6 +143,8 @@ class SlicedCoroutine(Coroutine[Any, Any, None]):
         finally:
             if spent_s := self._clock() - began:
                 self._payer.charge(spent_s)
+                if spent_s > _UNNOTICED_S:
+                    self._payer.time_slice.step_s = min(spent_s, SLICE_S)
 
     def throw(self, *error: Any) -> Any:
         """Run a step at once: a cancellation must not wait."""
@@ -161,4 +167,6 @@ class SlicedCoroutine(Coroutine[Any, Any, None]):
     def _wake(self) -> None:
         if self._turn is not None and not self._turn.done():
             self._turn.set_result(None)
-            self._payer.scheduler.charge(self._payer.time_slice, _WAKING_S)
+            time_slice = self._payer.time_slice
+            self._payer.scheduler.charge(time_slice, time_slice.step_s)
+            time_slice.step_s = max(_FADING * time_slice.step_s, _WAKING_S)

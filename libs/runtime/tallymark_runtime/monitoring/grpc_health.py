@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, Protocol, cast
@@ -41,6 +42,7 @@ WHOLE: Final = ""  # the service that stands for the process
 
 _HEALTH_METHODS: Final = "/grpc.health.v1.Health/"
 _STREAM_BYTES: Final = 64 * 1024  # what a call costs beside its messages: its headers may be that large
+_GARBAGE_BYTES_MAX: Final = 32 * 1024 * 1024  # of calls that were cut, after which the collector runs
 _CLOSE_S: Final = 5.0  # for calls under way to end, when the server closes
 
 
@@ -134,27 +136,37 @@ class _Connection(H2Protocol):
     is_working = False  # a client whose call is cut repeats it
     _admitted: AdmittedConnection
 
-    def __init__(self, plain: H2Protocol, connections: set[_Connection]) -> None:
+    def __init__(self, plain: H2Protocol, server: _Server) -> None:
         super().__init__(plain.handler, plain.config, plain.h2_config)
-        self._connections = connections
+        self._server = server
+        self._calls_bytes = 0  # of the calls in progress
         self._head_bytes = 0  # received since the last call began, so they may be unfinished headers
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._admitted = cast("AdmittedConnection", transport)
-        self._connections.add(self)
+        self._server.connections.add(self)
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._connections.discard(self)
+        self._server.connections.discard(self)
         super().connection_lost(exc)
+        # A cut call leaves reference cycles in grpclib, and a server's full collections are rare.
+        self._server.garbage_bytes += self._calls_bytes
+        if self._server.garbage_bytes > _GARBAGE_BYTES_MAX:
+            self._server.garbage_bytes, clock = 0, asyncio.get_running_loop().time
+            began = clock()
+            gc.collect()
+            self._admitted.charge(clock() - began)
 
     def data_received(self, data: bytes) -> None:
         started = self.connection.streams_started
         self._admitted.is_new = False
         super().data_received(data)
         self._head_bytes = len(data) + (self._head_bytes if self.connection.streams_started == started else 0)
-        calls = sum(_STREAM_BYTES + stream.data_received for stream in self.processor.streams.values())
-        self._admitted.count_buffers(self._head_bytes + calls)
+        self._calls_bytes = sum(
+            _STREAM_BYTES + stream.data_received for stream in self.processor.streams.values()
+        )
+        self._admitted.count_buffers(self._head_bytes + self._calls_bytes)
 
     def evict(self, reason: str) -> None:  # noqa: ARG002
         """Cut the connection, to make room for others."""
@@ -166,15 +178,16 @@ class _Server(Server):
 
     def __init__(self, handlers: Sequence[Service]) -> None:
         super().__init__(handlers)
-        self._connections: set[_Connection] = set()
+        self.connections: set[_Connection] = set()
+        self.garbage_bytes = 0  # of cut calls, since the last collection
 
     def new_protocol(self) -> H2Protocol:
         """Return the protocol for a new connection."""
-        return _Connection(self._protocol_factory(), self._connections)
+        return _Connection(self._protocol_factory(), self)
 
     async def hang_up(self) -> None:
         """Close all connections, and wait until their calls have ended."""
-        connections = list(self._connections)
+        connections = list(self.connections)
         for one in connections:
             one.processor.close("the server stops")
         await asyncio.sleep(0)  # transports close their sockets in the loop's next iteration

@@ -293,8 +293,14 @@ class HttpConnection(asyncio.Protocol):
     def respond(self, request: Request, status: int, headers: bytes, body: bytes = b"") -> None:
         """Send a whole response; `headers` are from `header_lines`."""
         head = self._unsent_head(request, status, headers, len(body))
-        if self.connected:
-            self._transport.write(head if request.method == "HEAD" else head + body)
+        if not self.connected:
+            return
+        if request.method == "HEAD":
+            self._transport.write(head)
+        elif len(body) <= limits.LONG_BYTES:
+            self._transport.write(head + body)
+        else:  # a page, which all its readers share
+            self._transport.writelines((head, body))
 
     def begin(self, request: Request, status: int, headers: bytes, length: int) -> None:
         """Send the head of a response whose body follows through `write`."""
