@@ -28,6 +28,9 @@ BODY_SECONDS: Final = 30.0  # for a request's body to arrive
 # Of the requests in progress, whose bodies have arrived; more get the status 429. See `admission.quotas`.
 REQUESTS_MAX: Final = 16_384
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
+# A decoded body takes ten times its size, so few large ones are at work at once. The others wait.
+LARGE_BODY_BYTES: Final = 64 * 1024
+LARGE_BODIES_AT_ONCE: Final = 8  # half of them for one caller
 LINE_BYTES_MAX: Final = 8 * 1024  # of a request's first line, and of each header
 HEADERS_MAX: Final = 64
 HEAD_BYTES_MAX: Final = 64 * 1024  # of the first line and all headers

@@ -10,6 +10,7 @@ import pytest
 
 from tallymark import AsyncClient, Client, Event, MetricSchema
 from tallymark_api import limits
+from tallymark_api.routes import events as events_route
 from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce
@@ -155,6 +156,27 @@ async def test_a_key_with_more_in_flight_than_its_quota_is_slowed_and_loses_noth
     async with AsyncClient(server, key=keys["ingest"], timeout=120) as client:
         receipts = await asyncio.gather(*(client.ingest(events) for _ in range(8)))
     assert [receipt.n_stored for receipt in receipts] == [6_000] * 8
+
+
+async def test_few_large_bodies_of_one_key_are_decoded_at_once(node, keys, monkeypatch):
+    at_work, most, read = [], [], events_route._read
+
+    async def counted(*arguments, **more):
+        at_work.append(asyncio.current_task())
+        most.append(sum(not task.done() for task in at_work))
+        return await read(*arguments, **more)
+
+    monkeypatch.setattr(events_route, "_read", counted)
+    monkeypatch.setattr(limits, "LARGE_BODY_BYTES", 10)
+    event = '{"account": "large", "metric": "calls"}'
+    request = head("POST /v1/events HTTP/1.0", keys["ingest"], f"Content-Length: {len(event)}") + event
+    connections = [await asyncio.open_connection(*split_address(node.api_address)) for _ in range(40)]
+    for _, writer in connections:
+        writer.write(request.encode())
+    for reader, writer in connections:
+        assert (await reader.read()).startswith(b"HTTP/1.1 200 ")
+        writer.close()
+    assert max(most) <= limits.LARGE_BODIES_AT_ONCE // 2
 
 
 async def peer(address, key):

@@ -29,9 +29,11 @@ _MIB: Final = 1024 * 1024
 KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
 # Charged for each byte of a large read: the loop has received and decrypted it unmeasured.
 _BYTE_S: Final = 4e-9
-# Passed on at once. A new connection's first read precedes its key's time slice, so it must be short.
-_READ_BYTES_MAX: Final = 4 * 1024
+# Passed on at once. A connection's first read precedes its key's time slice, so it must be short.
+_FIRST_READ_BYTES_MAX: Final = 1024
+_READ_BYTES_MAX: Final = 8 * 1024
 _KEY_READ_BYTES_MAX: Final = 64 * 1024
+_NEW_BYTES_MAX: Final = 32 * 1024  # a connection that has sent more is no longer new
 _RELEASED_BYTES_MIN: Final = 24 * _MIB  # of buffers, after which their memory goes back to the system
 _RELEASE_DELAY_S: Final = 0.1  # for the requests of these connections to end
 _CANDIDATES_MAX: Final = 32  # connections that one eviction examines
@@ -247,6 +249,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self._input_bytes = 0  # that the protocol buffers
         self._buffer_bytes = 0  # as they are counted for the caller
         self._undelivered = b""  # has arrived, and waits for the caller's time slice or for the protocol
+        self._delivered_bytes = 0  # of those that have waited, or came in large reads
         self._has_eof = False  # whether the end of the input waits behind `_undelivered`
         self._is_paused = False  # whether the protocol has paused reading
         self._is_socket_paused = False
@@ -328,7 +331,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
                 usage.buffering.move_to_end(self)
         if self._undelivered or (
             usage.is_limited
-            and (len(data) > _READ_BYTES_MAX or not usage.is_available or usage.suspended is not None)
+            and (len(data) > _FIRST_READ_BYTES_MAX or not usage.is_available or usage.suspended is not None)
         ):
             self._undelivered += data
             self._deliver()
@@ -370,13 +373,17 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     def _deliver(self) -> None:
         """Pass data on while the caller has time, and leave the rest for its next slice."""
+        was_new = self.is_new
         while self._undelivered and not self._is_paused:
             usage = self._usage
-            if not usage.is_available or usage.suspended is not None:
+            has_lost_turn = was_new and not self.is_new  # it was the turn of a new connection
+            if not usage.is_available or usage.suspended is not None or has_lost_turn:
                 self._deliver_later()
                 break
-            most = usage.read_bytes_max
+            most = usage.read_bytes_max if self._delivered_bytes else _FIRST_READ_BYTES_MAX
             data, self._undelivered = self._undelivered[:most], self._undelivered[most:]
+            self._delivered_bytes += len(data)
+            self.is_new &= self._delivered_bytes <= _NEW_BYTES_MAX
             began = self._clock()
             self._protocol.data_received(data)
             self.charge(self._clock() - began + len(data) * _BYTE_S)

@@ -42,6 +42,7 @@ WHOLE: Final = ""  # the service that stands for the process
 
 _HEALTH_METHODS: Final = "/grpc.health.v1.Health/"
 _STREAM_BYTES: Final = 64 * 1024  # what a call costs beside its messages: its headers may be that large
+_CALLS_BYTES_MAX: Final = 1024 * 1024  # of one connection: health checks and administration need far less
 _GARBAGE_BYTES_MAX: Final = 32 * 1024 * 1024  # of calls that were cut, after which the collector runs
 _CLOSE_S: Final = 5.0  # for calls under way to end, when the server closes
 
@@ -166,6 +167,8 @@ class _Connection(H2Protocol):
         self._calls_bytes = sum(
             _STREAM_BYTES + stream.data_received for stream in self.processor.streams.values()
         )
+        if self._calls_bytes > _CALLS_BYTES_MAX:
+            self._admitted.abort()
         self._admitted.count_buffers(self._head_bytes + self._calls_bytes)
 
     def evict(self, reason: str) -> None:  # noqa: ARG002

@@ -29,6 +29,7 @@ from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.rules.access import EVERYTHING, Grants
 from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
 from tallymark_runtime.admission.callers import CallerId, CallerKind
+from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import ANYBODY, Caller, Guard
 from tallymark_runtime.auth.delegation import on_behalf_of
@@ -72,6 +73,9 @@ class Executor:
         self._kept = kept
         self._long_answers = long_answers
         self._moving = moving
+        self._large_bodies: FairSemaphore[CallerId] = FairSemaphore(
+            limits.LARGE_BODIES_AT_ONCE, lambda _, held: 2 * held < limits.LARGE_BODIES_AT_ONCE
+        )
         self._keys: dict[
             str, tuple[Caller, CallerId]
         ] = {}  # by `Authorization`: an application repeats its key
@@ -114,6 +118,7 @@ class Executor:
             text = f"the Idempotency-Key has over {limits.KEY_BYTES_MAX} characters"
             raise problem(400, "invalid_argument", text)
         size = None  # of the request, once it counts for its caller's quota
+        has_slot = False  # among the large bodies
         try:
             body, document = b"", None
             if route.body is None:
@@ -128,6 +133,9 @@ class Executor:
             self.requests.take(request.caller_id, taken := request.held_bytes + len(body))
             size = taken
             if route.body is not None:
+                if len(body) > limits.LARGE_BODY_BYTES and route.values_max is not None:
+                    await self._wait_for_slot(request.caller_id)
+                    has_slot = True
                 document = checked.document(body, headers)
             call = Call(
                 path,
@@ -156,9 +164,18 @@ class Executor:
                 context.refused.note(context.now_ns(), route.path, problem_of(error))
             raise
         finally:
+            if has_slot:
+                self._large_bodies.release(request.caller_id)
             if size is not None:
                 self.requests.release(request.caller_id, size)
         return answer, call.caller if isinstance(answer.document, Pieces) else None
+
+    async def _wait_for_slot(self, caller: CallerId) -> None:
+        try:
+            async with asyncio.timeout(limits.CALL_SECONDS):
+                await self._large_bodies.acquire(caller)
+        except TimeoutError:
+            raise problem(429, "overloaded", "too many requests with large bodies are in progress") from None
 
     async def _answer_signed(
         self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
