@@ -363,10 +363,10 @@ def check(grants: Grants, call: Call) -> None:
         needed |= {Right.MANAGE}  # a correction looks where the event has counted
     if isinstance(call, RefusalList) and call.metric_code:
         needed |= {Right.MANAGE}  # an explanation has the refusals
-    if isinstance(call, QueryAccounts | QueryTotals | QuerySums) and is_part(call.metric_code):
+    if isinstance(call, (QueryAccounts, QueryTotals, QuerySums)) and is_part(call.metric_code):
         needed |= {Right.MANAGE}  # whoever makes a load sees what it has
     check_right(grants, *needed)
-    if isinstance(call, AccountJoin | AccountSeparate | JoinSettle):
+    if isinstance(call, (AccountJoin, AccountSeparate, JoinSettle)):
         for right in (Right.READ, Right.CREDIT):  # the caller reads what is left of credits, and moves it
             check_right(grants, right)
     if isinstance(call, CapSet):
@@ -382,7 +382,7 @@ def check(grants: Grants, call: Call) -> None:
         check(grants, QueryTotals(call.account_id, call.metric_code, call.period, by_part=True))
     if isinstance(call, OperationSubmit):
         _check_request(grants, call.request)
-    if isinstance(call, EventFind | EventVoid):
+    if isinstance(call, (EventFind, EventVoid)):
         check_subject(grants, call.event.metric_code, call.event.account_id)
     check_unnamed(call)
     if isinstance(call, AccountNumbers) and call.registers:

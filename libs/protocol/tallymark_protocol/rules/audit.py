@@ -6,8 +6,9 @@ each stored under the affected account, so erasing an account clears its entries
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import Final
+import functools
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
 
 import msgspec
 
@@ -32,21 +33,38 @@ _decode: Final = msgspec.json.Decoder(AuditEntry).decode
 
 def check_unnamed(call: Call) -> None:
     """Refuse a call that names the metric of the entries, also as a source or in a feature. Raises NotAllowedError."""
-    match call:
-        case messages.MetricCreate() | messages.MetricUpdate():
-            codes = [call.schema.code, "" if call.schema.source is None else call.schema.source.metric]
-        case messages.MetricDelete():
-            codes = [call.code]
-        case messages.FeatureCreate() | messages.FeatureUpdate():
-            codes = [draw.metric for draw in call.feature.draws]
-        case messages.EventFind() | messages.EventVoid():
-            codes = [call.event.metric_code]
-        case messages.CorrectionPreview():
-            codes = [call.terms.metric_code]
-        case _:
-            codes = [getattr(call, "metric_code", "")]
-    if AUDIT_CODE in codes:
+    if AUDIT_CODE in _codes_reader(type(call))(call):
         raise NotAllowedError(ONLY_THE_CLUSTER)
+
+
+@functools.cache  # every read passes here
+def _codes_reader(kind: type) -> Callable[[Any], list[str]]:
+    return next((reader for base, reader in _NAMED.items() if issubclass(kind, base)), _metric_code)
+
+
+def _metric_code(call: Any) -> list[str]:
+    return [getattr(call, "metric_code", "")]
+
+
+def _schema_codes(call: messages.MetricCreate | messages.MetricUpdate) -> list[str]:
+    return [call.schema.code, "" if call.schema.source is None else call.schema.source.metric]
+
+
+def _draw_codes(call: messages.FeatureCreate | messages.FeatureUpdate) -> list[str]:
+    return [draw.metric for draw in call.feature.draws]
+
+
+# The metrics that a call names elsewhere than in `metric_code`.
+_NAMED: Final[dict[type, Callable[[Any], list[str]]]] = {
+    messages.MetricCreate: _schema_codes,
+    messages.MetricUpdate: _schema_codes,
+    messages.MetricDelete: lambda call: [call.code],
+    messages.FeatureCreate: _draw_codes,
+    messages.FeatureUpdate: _draw_codes,
+    messages.EventFind: lambda call: [call.event.metric_code],
+    messages.EventVoid: lambda call: [call.event.metric_code],
+    messages.CorrectionPreview: lambda call: [call.terms.metric_code],
+}
 
 
 def finished(entry: AuditEntry, now_ns: int, error: WireError | None = None) -> AuditEntry:

@@ -43,7 +43,8 @@ WHOLE: Final = ""  # the service that stands for the process
 _HEALTH_METHODS: Final = "/grpc.health.v1.Health/"
 _STREAM_BYTES: Final = 64 * 1024  # what a call costs beside its messages: its headers may be that large
 _CALLS_BYTES_MAX: Final = 1024 * 1024  # of one connection: health checks and administration need far less
-_GARBAGE_BYTES_MAX: Final = 32 * 1024 * 1024  # of calls that were cut, after which the collector runs
+_CALL_GARBAGE_BYTES: Final = 8 * 1024  # that a cut call leaves beside what was received
+_GARBAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # of calls that were cut, after which the collector runs
 _CLOSE_S: Final = 5.0  # for calls under way to end, when the server closes
 
 
@@ -140,7 +141,8 @@ class _Connection(H2Protocol):
     def __init__(self, plain: H2Protocol, server: _Server) -> None:
         super().__init__(plain.handler, plain.config, plain.h2_config)
         self._server = server
-        self._calls_bytes = 0  # of the calls in progress
+        self._received_bytes = 0
+        self._garbage_bytes = _CALL_GARBAGE_BYTES  # that a cut would leave
         self._head_bytes = 0  # received since the last call began, so they may be unfinished headers
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -152,7 +154,7 @@ class _Connection(H2Protocol):
         self._server.connections.discard(self)
         super().connection_lost(exc)
         # A cut call leaves reference cycles in grpclib, and a server's full collections are rare.
-        self._server.garbage_bytes += self._calls_bytes
+        self._server.garbage_bytes += self._garbage_bytes
         if self._server.garbage_bytes > _GARBAGE_BYTES_MAX:
             self._server.garbage_bytes, clock = 0, asyncio.get_running_loop().time
             began = clock()
@@ -164,12 +166,13 @@ class _Connection(H2Protocol):
         self._admitted.is_new = False
         super().data_received(data)
         self._head_bytes = len(data) + (self._head_bytes if self.connection.streams_started == started else 0)
-        self._calls_bytes = sum(
-            _STREAM_BYTES + stream.data_received for stream in self.processor.streams.values()
-        )
-        if self._calls_bytes > _CALLS_BYTES_MAX:
+        sizes = [stream.data_received for stream in self.processor.streams.values()]
+        calls_bytes = sum(sizes) + len(sizes) * _STREAM_BYTES
+        self._received_bytes += len(data)
+        self._garbage_bytes = min(self._received_bytes, calls_bytes) + (len(sizes) + 1) * _CALL_GARBAGE_BYTES
+        if calls_bytes > _CALLS_BYTES_MAX or sum(sizes) > _STREAM_BYTES:
             self._admitted.abort()
-        self._admitted.count_buffers(self._head_bytes + self._calls_bytes)
+        self._admitted.count_buffers(self._head_bytes + calls_bytes)
 
     def evict(self, reason: str) -> None:  # noqa: ARG002
         """Cut the connection, to make room for others."""
