@@ -338,7 +338,7 @@ async def test_the_steps_of_a_callers_requests_wait_for_its_slice(admission):
     assert most <= 17
 
 
-@pytest.mark.parametrize(("is_alone", "iterations"), [(True, 1), (False, 4)])
+@pytest.mark.parametrize(("is_alone", "iterations"), [(True, 1), (False, 6)])
 async def test_a_key_with_a_backlog_gets_short_slices_only_beside_other_callers(
     admission, is_alone, iterations
 ):

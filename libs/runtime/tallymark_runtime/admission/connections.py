@@ -26,7 +26,7 @@ from tallymark_runtime.system.process import open_files_max, release_memory
 _log = logging.getLogger(__name__)
 
 _MIB: Final = 1024 * 1024
-KEY_SLICE_S: Final = 4 * SLICE_S  # the requests of a busy application fit, and so needn't wait
+KEY_SLICE_S: Final = 6 * SLICE_S  # the requests of a busy application fit, and so needn't wait
 # Charged for each byte of a large read: the loop has received and decrypted it unmeasured.
 _BYTE_S: Final = 4e-9
 # Passed on at once. A connection's first read precedes its key's time slice, so it must be short.

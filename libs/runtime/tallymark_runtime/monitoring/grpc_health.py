@@ -44,7 +44,7 @@ _HEALTH_METHODS: Final = "/grpc.health.v1.Health/"
 _STREAM_BYTES: Final = 64 * 1024  # what a call costs beside its messages: its headers may be that large
 _CALLS_BYTES_MAX: Final = 1024 * 1024  # of one connection: health checks and administration need far less
 _CALL_GARBAGE_BYTES: Final = 8 * 1024  # that a cut call leaves beside what was received
-_GARBAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # of calls that were cut, after which the collector runs
+_GARBAGE_BYTES_MAX: Final = 12 * 1024 * 1024  # of calls that were cut, after which the collector runs
 _CLOSE_S: Final = 5.0  # for calls under way to end, when the server closes
 
 
