@@ -219,11 +219,6 @@ class KeyCatalog(Catalog):
             _log.error("ignoring an unreadable access control record: %s", error.message)
             self.is_required = self.is_required or item.key == REQUIRED
 
-    @property
-    def is_open(self) -> bool:
-        """Whether callers without a key may do everything."""
-        return not (self.is_required or self.is_outdated)
-
     def take(self, record: KeyRecord) -> None:
         """Know a key from now on."""
         self.by_digest[record.digest] = record
@@ -325,11 +320,13 @@ class Access:
 
     def is_open_to(self, caller: Caller | None) -> bool:
         """Return whether a caller may do everything: a node, or anybody without a key while the cluster serves everybody."""
-        return caller is _NODE or ((caller is ANYBODY or caller is None) and self.catalog.is_open)
+        if caller is ANYBODY or caller is None:
+            return not (self.catalog.is_required or self.catalog.is_outdated)
+        return caller is _NODE
 
     def takes_bundles_of(self, caller: Caller | None) -> bool:
         """Return whether a caller may send what stores send each other."""
-        return self.catalog.is_open or (caller is not None and caller.is_node)
+        return self.is_open_to(None) or (caller is not None and caller.is_node)
 
     def grants(self, caller: Caller | None) -> Grants:
         """Return what a caller may do now.
@@ -402,7 +399,7 @@ class Access:
 
     def check(self, caller: Caller | None, call: Call) -> None:
         """Refuse a call that its caller may not make. Raises as `grants` does."""
-        if self.is_open_to(caller):
+        if caller is _NODE or self.is_open_to(caller):  # most calls are those of nodes
             return
         is_remedy = isinstance(call, ClusterRecover)
         check_call(self._recorded_grants(caller or ANYBODY) if is_remedy else self.grants(caller), call)
