@@ -46,6 +46,7 @@ class Listener:
         new_protocol: returns a protocol for a connection, which is also a `ServedProtocol`.
         context: encrypts the connections; None: they aren't encrypted.
         stranger: returns for whom a connection counts until its protocol knows better.
+        setup_s: about how long a protocol takes to begin, if that is long. Connections then begin in turns.
     """
 
     def __init__(
@@ -54,11 +55,14 @@ class Listener:
         new_protocol: Callable[[], asyncio.Protocol],
         context: ssl.SSLContext | None = None,
         stranger: Callable[[], CallerId] = lambda: ANONYMOUS_CALLERS,
+        *,
+        setup_s: float = 0.0,
     ) -> None:
         self._admission = admission
         self._new_protocol = new_protocol
         self._tls: dict[str, Any] = {"ssl": context, "ssl_handshake_timeout": HANDSHAKE_S} if context else {}
         self._stranger = stranger
+        self._setup_s = setup_s
         self._loop = asyncio.get_running_loop()
         self._handshakes: set[asyncio.Task[Any]] = set()
         self._is_shared = False
@@ -130,6 +134,8 @@ class Listener:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._tls:
             await self._wait_for_hello(connection, accepted)
+        if self._setup_s:
+            await connection.wait_turn(self._setup_s)
         # The transport closes the socket from here on, also if the handshake fails.
         owned = socket.socket(accepted.family, accepted.type, accepted.proto, accepted.detach())
         await self._loop.connect_accepted_socket(lambda: connection, owned, **self._tls)

@@ -45,6 +45,7 @@ _STREAM_BYTES: Final = 64 * 1024  # what a call costs beside its messages: its h
 _CALLS_BYTES_MAX: Final = 1024 * 1024  # of one connection: health checks and administration need far less
 _CALL_GARBAGE_BYTES: Final = 8 * 1024  # that a cut call leaves beside what was received
 _GARBAGE_BYTES_MAX: Final = 12 * 1024 * 1024  # of calls that were cut, after which the collector runs
+_SETUP_S: Final = 0.008  # charged for a new connection, which is costly to begin and to end
 _CLOSE_S: Final = 5.0  # for calls under way to end, when the server closes
 
 
@@ -227,7 +228,11 @@ class HealthServer:
         self._health = Health(services)
         self._server = _Server([self._health, *handlers])
         self._listener = Listener(
-            admission or Admission(), self._server.new_protocol, context, lambda: GRPC_CALLERS
+            admission or Admission(),
+            self._server.new_protocol,
+            context,
+            lambda: GRPC_CALLERS,
+            setup_s=_SETUP_S,
         )
         self._allows = allows
         grpc_listen(self._server, RecvRequest, self._on_request)
