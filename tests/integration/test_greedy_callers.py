@@ -38,6 +38,9 @@ async def serving(folder):
         "TALLYMARK_STRIPE_WEBHOOK_SECRET": WEBHOOK_SECRET,
         "TALLYMARK_STRIPE_URL": stripe.url,
         "TALLYMARK_TELEMETRY": "127.0.0.1:0",
+        "TALLYMARK_MEMORY_BYTES": str(
+            MEMORY_MAX // 2
+        ),  # as the server chooses it in a container of that size
         "TALLYMARK_GRPC": "127.0.0.1:0",
     }
     server = await asyncio.to_thread(Capped, folder, settings)

@@ -30,6 +30,7 @@ _COSTLY_HEADERS: Final = ("Transfer-Encoding", "Content-Encoding")
 _STATUS_PREFIX: Final = b"HTTP/1.1 "
 # One delay for each further byte of the prefix.
 _PROBE_DELAYS_S: Final = (0.001, 0.004, 0.02, 0.05, 0.2, 0.5, 2.0, 5.0)
+_FIRST_PROBE_DELAY_S: Final = 1.0
 _UNREAD_BYTES_MAX: Final = 64 * 1024  # of a body; beyond it the socket isn't read
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
@@ -128,7 +129,11 @@ class HttpConnection(asyncio.Protocol):
         self._has_eof = True
         if self._request is None or not self._request.is_complete:
             return False
-        self._send_probe()
+        if self._request.finishes or self._request.method in {"GET", "HEAD"}:
+            # Neither needs cancelling at once, and a simple client expects its status line in one piece.
+            self._probe = self._loop.call_later(_FIRST_PROBE_DELAY_S, self._send_probe)
+        else:
+            self._send_probe()
         return True
 
     def _send_probe(self) -> None:
@@ -319,7 +324,7 @@ class HttpConnection(asyncio.Protocol):
             headers += b"Content-Length: %d\r\n" % length
         head = b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, _date_line(self._now_ns() // 10**9))
         self._has_responded, self._transport.is_new = True, False
-        if self._probed_bytes:
+        if self._has_eof:
             self._stop_probing()
             head, self._probed_bytes = head[self._probed_bytes :], 0
         return head
