@@ -11,6 +11,7 @@ import pytest
 from tallymark import AsyncClient, Client, Event, MetricSchema
 from tallymark_api import limits
 from tallymark_api.routes import events as events_route
+from tallymark_api.server.executor import Executor
 from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce
@@ -177,6 +178,21 @@ async def test_few_large_bodies_of_one_key_are_decoded_at_once(node, keys, monke
         assert (await reader.read()).startswith(b"HTTP/1.1 200 ")
         writer.close()
     assert max(most) <= limits.LARGE_BODIES_AT_ONCE // 2
+
+
+def test_a_key_that_is_revoked_while_its_large_body_waits_stores_nothing(node, keys, monkeypatch):
+    wait = Executor._wait_for_slot
+
+    async def revoke_meanwhile(executor, caller):
+        catalog = executor._guard.access.catalog
+        monkeypatch.delitem(catalog.by_digest, caller.subject)
+        await wait(executor, caller)
+
+    monkeypatch.setattr(Executor, "_wait_for_slot", revoke_meanwhile)
+    monkeypatch.setattr(limits, "LARGE_BODY_BYTES", 10)
+    event = '{"account": "revoked", "metric": "calls"}'
+    request = head("POST /v1/events HTTP/1.0", keys["ingest"], f"Content-Length: {len(event)}") + event
+    assert answer(node, request)[0] == 401
 
 
 async def peer(address, key):

@@ -130,12 +130,15 @@ class Executor:
                 body = await self._body(connection, request, route.bytes_max)
                 self.identify(request)  # the key may have been revoked meanwhile
                 grants, digest = self._caller(request)
-            self.requests.take(request.caller_id, taken := request.held_bytes + len(body))
+            caller = request.caller_id  # a revocation changes the request's, but not whose quota is taken
+            self.requests.take(caller, taken := request.held_bytes + len(body))
             size = taken
             if route.body is not None:
                 if len(body) > limits.LARGE_BODY_BYTES and route.values_max is not None:
-                    await self._wait_for_slot(request.caller_id)
+                    await self._wait_for_slot(caller)
                     has_slot = True
+                    self.identify(request)  # the key may have been revoked during this wait, too
+                    grants, digest = self._caller(request)
                 document = checked.document(body, headers)
             call = Call(
                 path,
@@ -165,9 +168,9 @@ class Executor:
             raise
         finally:
             if has_slot:
-                self._large_bodies.release(request.caller_id)
+                self._large_bodies.release(caller)
             if size is not None:
-                self.requests.release(request.caller_id, size)
+                self.requests.release(caller, size)
         return answer, call.caller if isinstance(answer.document, Pieces) else None
 
     async def _wait_for_slot(self, caller: CallerId) -> None:
