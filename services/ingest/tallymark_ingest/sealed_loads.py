@@ -65,7 +65,7 @@ class SealedLoads:
             await self.check(request.terms.metric_code, request.terms.with_load, request.load_version)
 
     async def check(self, code: str, name: str, version: str, *, only_staged: bool = False) -> None:
-        """Check a version of a load; for "" the newest one. One that doesn't exist is left to the call that applies it.
+        """Check a version of a load; for "" the newest version. The applying call refuses an unknown version.
 
         Raises:
             InvalidRequestError: a sealed period would ignore the version.

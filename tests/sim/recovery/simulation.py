@@ -106,7 +106,7 @@ class RecoverySimulation(BillSimulation):
         self._check_recovered()
 
     async def _start_too_early(self) -> None:
-        """Start the stores without a recovery. Those that serve must not lack an acknowledged key."""
+        """Start the stores without a recovery. A store that serves must not lack an acknowledged key."""
         for store in self.processes.values():
             self.restart(store)
         await asyncio.sleep(1)

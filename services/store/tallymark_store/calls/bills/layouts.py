@@ -219,7 +219,7 @@ class Layouts:
         ]
 
     def filled(self, months: AccountMonths, layout: Layout) -> Layout:
-        """Return one of an account's layouts with its lines. Those of a long period are made for one bill at a time."""
+        """Return a layout with its lines. The lines of a long period are made for one bill at a time."""
         if not self._is_long or self._line is not None:
             return layout
         return _layout(layout.bill, layout.has_ended, self._slots(months, layout.bill))
