@@ -69,9 +69,9 @@ def calls(call, count):
     return lambda: frames
 
 
-def chunks(count):
-    """Return a function that makes a frame with new events."""
-    body, producer = prepare_columns("calls", [ACCOUNT] * count).bodies[0], itertools.count(time.time_ns())
+def chunks(accounts):
+    """Return a function that makes a frame with a new event for each account."""
+    body, producer = prepare_columns("calls", accounts).bodies[0], itertools.count(time.time_ns())
     return lambda: frame(
         FrameType.INGEST, seal(body, producer_id=next(producer), sequence=1, first_sent_ns=time.time_ns())
     )
@@ -149,8 +149,9 @@ def greeds(credential):
         "SDK calls": lambda: Greed("gateway", 300, hello, calls(MetricList(), 256)),
         "SDK queries": lambda: Greed("query", 300, hello, calls(QueryRealtime(ACCOUNT, "calls"), 256)),
         "SDK unread responses": lambda: Greed("gateway", 1_000, hello, calls(MetricList(), 256), reads=False),
-        "SDK events": lambda: Greed("gateway", 100, hello, chunks(1)),
-        "SDK batches": lambda: Greed("gateway", 100, hello, chunks(100_000)),
+        "SDK events": lambda: Greed("gateway", 100, hello, chunks([ACCOUNT])),
+        "SDK batches": lambda: Greed("gateway", 100, hello, chunks([ACCOUNT] * 100_000)),
+        "SDK batches of many accounts": lambda: Greed("gateway", 100, hello, chunks([*range(100_000)])),
         "subscribers": lambda: Greed("alerts", 100, hello, calls(everybody, 100)),
         "the store's port": lambda: Greed("store", MANY, hello),
         "gRPC connections": lambda: Greed("grpc", MANY),

@@ -687,6 +687,12 @@ class LedgerCounters:
     HAS_TERMS: int
     WORDS: int
 
+class ChangeHints:
+    GRANTS: int
+    MONTHS: int
+    USAGES: int
+    WORDS: int
+
 class Shape:
     CHECKSUM: int
     LO: int

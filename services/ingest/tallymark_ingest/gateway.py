@@ -84,7 +84,10 @@ _LOOK_UP: Final = int(FrameType.LOOK_UP)
 _TOGETHER_REQUESTS_MAX: Final = 64
 _TOGETHER_EVENTS_MAX: Final = 8_192
 _BATCHES_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
+_EVENTS_PER_TICK: Final = 65_536  # after so many, no further batch begins
 _KEY_IS_FULL: Final = "this key has too many pending requests at the gateway"
+# An event takes a store's time even if it takes no bytes. A key's default quota is thus full with two of the largest batches.
+_QUOTA_BYTES_PER_EVENT: Final = 56
 _DEADLINES_MIN: Final = 1_024  # entries below which the heap of deadlines is left alone
 
 
@@ -192,8 +195,9 @@ class Gateway(AppendSender):
         size = len(body)
         cost = size + 8 * events + REQUEST_OVERHEAD_BYTES
         own = 0 if caller is None else self._bytes_by_caller.get(caller, 0)
+        own_cost = cost + _QUOTA_BYTES_PER_EVENT * events
         is_full = self.pending_bytes + cost > config.pending_bytes_max
-        if is_full or (own and 2 * (own + cost) > config.pending_bytes_max and not self._failing_bytes):
+        if is_full or (own and 2 * (own + own_cost) > config.pending_bytes_max and not self._failing_bytes):
             details = {"retry_after_ms": config.retry_after_ms}
             message = "the gateway's memory for pending requests is full" if is_full else _KEY_IS_FULL
             self._refuse(connection, request_id, WireError(int(ErrorCode.OVERLOADED), True, message, details))
@@ -203,8 +207,8 @@ class Gateway(AppendSender):
         deadline = now_ns + timeout - min(timeout // 10, config.answer_margin_ns_max)
         request = Request(connection, request_id, kind, body, events, metrics, deadline, now_ns)
         if caller is not None:
-            request.caller, request.cost = caller, cost
-            self._bytes_by_caller[caller] = own + cost
+            request.caller, request.cost = caller, own_cost
+            self._bytes_by_caller[caller] = own + own_cost
         counters = self.counters
         counters.chunks += 1
         counters.events += events
@@ -233,9 +237,12 @@ class Gateway(AppendSender):
             self._expire(now_ns)
         if now_ns >= self._overdue_check_ns or self._retries:
             self._send_due(now_ns)
+        waiting_events = self._waiting_events
         for _ in range(_BATCHES_PER_TICK):
             if not self._waiting_count:
                 return
+            if waiting_events - self._waiting_events >= _EVENTS_PER_TICK:
+                break
             if self._awaited and self._lingers(now_ns):
                 self.soonest_ns = min(self.soonest_ns, self._linger_ns)
                 break

@@ -476,20 +476,33 @@ def test_memory_is_bounded_and_requests_above_the_bound_are_refused():
 def test_one_key_takes_half_of_the_memory_at_most():
     """At a quarter the gateway asks for a pause of that key alone, and the key's memory is given back in the end."""
     gateway, leaders = _gateway(pending_bytes_max=64 * 1024), _leaders()
-    chunk = encode_chunk([Ev(account=_account(0)) for _ in range(100)], plain=True)
+    chunk = encode_chunk([Ev(account=_account(0)) for _ in range(10)], plain=True)
     pauses_at = None
     while not gateway.answers:
         gateway.ingest("c", gateway.open_requests + 1, chunk, 0, 0, caller="greedy")
-        pauses_at = pauses_at or (gateway.is_full_for("greedy") and gateway.pending_bytes)
+        pauses_at = pauses_at or (gateway.is_full_for("greedy") and gateway._bytes_by_caller["greedy"])
     (refusal,) = _receipts(gateway).values()
     assert (refusal.code, refusal.retriable) == (ErrorCode.OVERLOADED, True)
-    assert 16 * 1024 <= pauses_at < gateway.pending_bytes <= 32 * 1024
+    assert 16 * 1024 <= pauses_at < gateway._bytes_by_caller["greedy"] <= 32 * 1024
     gateway.ingest("c", 0, chunk, 0, 0, caller="modest")
     assert (gateway.answers, gateway.is_full, gateway.is_full_for("modest")) == ([], False, False)
     gateway.tick(0)
     while appends := gateway.take_appends():
         _serve(gateway, leaders, appends)
     assert gateway._bytes_by_caller == {}
+
+
+def test_few_events_of_a_key_wait_before_others_however_small_its_chunks_are():
+    """A tick splits one large batch, and asks for the next tick at once."""
+    gateway = _gateway()
+    chunk = encode_chunk([Ev(account=_account(0))] * 100_000)
+    assert len(chunk) < 1_000
+    while not gateway.answers:
+        gateway.ingest("c", gateway.open_requests + 1, chunk, 0, 0, caller="greedy")
+    assert gateway.open_requests == 5
+    gateway.tick(100 * MS)
+    assert len(gateway.take_appends()) == 1
+    assert gateway.next_deadline() <= 100 * MS
 
 
 def test_a_partition_without_leader_does_not_take_all_the_room():

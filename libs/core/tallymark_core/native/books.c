@@ -7,6 +7,9 @@
 /* ---------------------------------------------------------------- months */
 
 void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    uint32_t *hint = &ledger->hints->months[(uint64_t)row % CHANGE_HINTS];
+    if (IS_KEPT(ledger->month_changes, ledger->counters->month_changes, *hint, offset, row)) return;
+    *hint = (uint32_t)ledger->counters->month_changes;
     ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){offset, row, ledger->months[row]};
 }
 

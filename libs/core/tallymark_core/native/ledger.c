@@ -20,6 +20,9 @@ int64_t tm_first_grant(const tm_ledger *ledger, uint64_t account, int64_t featur
 }
 
 void tm_keep_grant(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    uint32_t *hint = &ledger->hints->grants[(uint64_t)row % CHANGE_HINTS];
+    if (IS_KEPT(ledger->changes, ledger->counters->changes, *hint, offset, row)) return;
+    *hint = (uint32_t)ledger->counters->changes;
     ledger->changes[ledger->counters->changes++] =
         (tm_grant_change){offset, row, {ledger->grants[row], ledger->annexes[row]}};
 }

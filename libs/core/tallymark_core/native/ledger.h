@@ -40,6 +40,10 @@ typedef struct {
     int64_t turns;        /* when the next grant starts or expires */
 } standing;
 
+/* Whether the entry at a hint, in a list of `count` changes, has a row as it was before the record at an offset. */
+#define IS_KEPT(changes, count, hint, record_offset, row_number) \
+    ((hint) < (count) && (changes)[hint].row == (row_number) && (changes)[hint].offset == (record_offset))
+
 static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
     return (int64_t)ledger->grants[row].next - 1;
 }

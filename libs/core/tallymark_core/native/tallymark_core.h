@@ -821,7 +821,7 @@ TM_LONG void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint
 #define NOTHING (-2ll)
 
 enum {
-    EVERY_DAY = 1, /* 0: never anew */
+    EVERY_DAY = 1, /* 0: the grant doesn't recur */
     EVERY_MONTH = 2,
     EVERY_YEAR = 3,
     EVERY_DEFAULT = 4, /* of a feature's default allowance */
@@ -1042,6 +1042,15 @@ typedef struct {
     int64_t has_terms;   /* whether the ledger's fields from `terms` on are up to date */
 } tm_ledger_counters;
 
+#define CHANGE_HINTS 4096
+
+/* Where in its list the latest change of a row may be, by the row's number modulo CHANGE_HINTS. A wrong hint costs one entry. */
+typedef struct {
+    uint32_t grants[CHANGE_HINTS];
+    uint32_t months[CHANGE_HINTS];
+    uint32_t usages[CHANGE_HINTS];
+} tm_change_hints;
+
 typedef struct {
     tm_grant *grants;
     int64_t grants_room;
@@ -1059,6 +1068,7 @@ typedef struct {
     int64_t usages_room;
     tm_usage_change *usage_changes;
     int64_t usage_changes_room;
+    tm_change_hints *hints;
     const tm_billings *billings; /* NULL: no account has a billing day */
     const tm_draw *draws;
     const tm_price *prices;
@@ -1272,7 +1282,7 @@ TM_LONG void tm_judge_grants(const uint8_t *data, const tm_columns *columns, con
 TM_LONG int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
     const int64_t *pattern_of, int64_t done, int64_t count, const tm_whole_grant *patterns, int64_t base_offset,
     const tm_ledger *ledger);
-/* Remember a grant as it is before the record at an offset changes it. There is room for a change. */
+/* Remember a grant as it is before the record at an offset changes it, unless it is remembered. There is room for a change. */
 TM_QUICK void tm_keep_grant(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Remember a month as `tm_keep_grant` does a grant. */
 TM_QUICK void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row);

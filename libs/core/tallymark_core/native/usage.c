@@ -2,6 +2,9 @@
 #include "usage_index.h"
 
 void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    uint32_t *hint = &ledger->hints->usages[(uint64_t)row % CHANGE_HINTS];
+    if (IS_KEPT(ledger->usage_changes, ledger->counters->usage_changes, *hint, offset, row)) return;
+    *hint = (uint32_t)ledger->counters->usage_changes;
     ledger->usage_changes[ledger->counters->usage_changes++] = (tm_usage_change){offset, row, ledger->usages[row]};
 }
 

@@ -2,7 +2,8 @@
 
 `Folding` owns the backlog (records that this store has appended but not folded), the backpressure based on its size, and the
 judge's catch-up to the end of the log when a leadership begins. Slices are short, so that reads, acknowledgements and lease
-renewals can run between them. Remaining records wait for the next event loop iteration.
+renewals can run between them. Remaining records wait for the next event loop iteration. Under a flood of large appends, a slice
+also folds as many events as were appended since the last one. Otherwise the backlog would grow, and every read would wait for it.
 
 Small records are folded in runs (`partition.record_runs`), so there is a short delay between a commit and its fold.
 
@@ -39,9 +40,12 @@ CATCH_UP_NS = 2_000_000  # of the loop's time, for a read that would have to wai
 FOLD_DELAY_S = 0.1  # records that are committed meanwhile are folded together
 FOLD_EVENTS = 65_536  # so many events are folded without that delay
 BEHIND_EVENTS = 16_384  # of one partition: a read folds that many in a moment
+OWED_EVENTS_MIN = 65_536  # with more appended events than folded ones, a slice goes on beyond its time
+OWED_EVENTS_MAX = 524_288  # that a slice has to make up for
 FOLLOWED_COMMITS = 8  # that are folded at once after a read had to wait for the fold
-BACKLOG_HIGH_BYTES = 192 * 1024 * 1024  # above it, no more requests are read
+BACKLOG_HIGH_BYTES = 192 * 1024 * 1024  # with the ledger's saved rows; above it, no more requests are read
 BACKLOG_LOW_BYTES = 96 * 1024 * 1024
+_BACKLOG_SMALL_BYTES = 1024 * 1024  # of payloads, whose saved rows stay below these limits
 
 T = TypeVar("T")
 
@@ -98,6 +102,7 @@ class Folding:
         # By partition whose reads had to wait for the fold: how many commits more are folded at once, before a read comes.
         self._followed: dict[int, int] = {}
         self._unfolded = 0  # events committed since the last slice, without those of awaited partitions
+        self._owed = 0  # appended events less folded ones
         self._catch_up_until_ns = 0  # of this turn of the loop; 0: no read has had to catch up in it yet
         self._closed = False
         self._paused = False
@@ -112,6 +117,7 @@ class Folding:
         """Take a record that this store has appended as leader; it is folded once it is committed."""
         self._backlogs[partition.partition].add(item, may_alert=may_alert)
         self.backlog_bytes += len(item.data)
+        self._owed = min(self._owed + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
 
     def drop(self, number: int) -> None:
         """Forget the records of a partition that this store leads no longer: what is committed is in the log."""
@@ -225,18 +231,21 @@ class Folding:
     def _fold_until(self, partition: Partition, deadline: int) -> bool:
         """Fold committed records until the deadline; return whether some are left that can be folded."""
         while partition.fold_behind:
-            if self._clock.monotonic_ns() >= deadline:
+            if self._clock.monotonic_ns() >= deadline and self._owed <= OWED_EVENTS_MIN:
                 return True
             if not self.fold_some(partition):
                 return False
         return False
 
     def _check_backlog(self) -> None:
-        if not self._paused and self.backlog_bytes <= BACKLOG_HIGH_BYTES:
+        if not self._paused and self.backlog_bytes <= _BACKLOG_SMALL_BYTES:
             return
         # A partition whose totals are being counted again takes no appends, and must not stop the appends of other partitions.
-        refused = [partition for partition in self._partitions.values() if partition.error is not None]
-        left = self.backlog_bytes - sum(self._backlogs[partition.partition].bytes for partition in refused)
+        left = sum(
+            size + partition.judged.ledger.change_bytes
+            for number, partition in self._partitions.items()
+            if partition.error is None and (size := self._backlogs[number].bytes)
+        )
         if not self._paused and left > BACKLOG_HIGH_BYTES:
             self._paused = True
             self._pause_reading(True)
@@ -262,6 +271,7 @@ class Folding:
             self._on_failed(error)
             raise
         self.events_folded += events
+        self._owed = max(self._owed - events, 0)
         self._on_folded(partition)
         return True
 

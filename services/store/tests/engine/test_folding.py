@@ -1,13 +1,16 @@
 """The order in which a slice of the event loop's time folds records."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 
 from tallymark_store.engine import fold_scheduler
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.partition.prepared import FoldItem
+from tallymark_store.partition.record_runs import RUN_BYTES_MAX
 
 MS = 1_000_000
 
@@ -32,6 +35,7 @@ class Pieces:
 
     def __init__(self, name, clock, order, left=30):
         self.name, self.clock, self.order, self.left = name, clock, order, left
+        self.judged = SimpleNamespace(ledger=SimpleNamespace(change_bytes=0))
 
     @property
     def fold_behind(self):
@@ -238,3 +242,40 @@ async def test_a_partition_that_is_counted_again_delays_no_other():
     await asyncio.sleep(0)
     assert paused == [True, False]
     made.close()
+
+
+async def test_the_ledgers_saved_rows_count_towards_the_backlog():
+    clock, paused = Clock(), []
+    partition = Pieces("a", clock, [])
+    made = folding_of([partition], clock, pause_reading=paused.append)
+    made.add(partition, FoldItem(1, 0, 0, np.empty(2**21, np.uint8), None, None, None))
+    for saved in (0, fold_scheduler.BACKLOG_HIGH_BYTES, 0):
+        partition.judged.ledger.change_bytes = saved
+        made.soon()
+        await asyncio.sleep(0)
+    assert paused == [True, False]
+    made.close()
+
+
+@pytest.mark.parametrize(("records", "folded"), [(3, 3), (20, 14), (1_000, 46)])
+async def test_a_slice_keeps_pace_with_a_flood_of_appends(records, folded):
+    """A slice has time for three records. It goes on until few events are owed, and makes up for a limited number."""
+    clock, order = Clock(), []
+    partition = Pieces("a", clock, order, left=records)
+    partition.applied = 0
+    partition.high_watermark = 10_000 * records
+
+    def fold_items(items):
+        partition.applied = items[-1].end_offset
+        partition.fold_one()
+
+    partition.fold_items = fold_items
+    made = folding_of([partition], clock)
+    made.fold_some = partial(Folding.fold_some, made)
+    payload = np.empty(RUN_BYTES_MAX + 1, np.uint8)
+    for base in range(0, partition.high_watermark, 10_000):
+        made.add(partition, FoldItem(base + 10_000, base, 0, payload, None, None, None))
+    made.soon()
+    await asyncio.sleep(0)
+    made.close()
+    assert len(order) == folded

@@ -300,6 +300,33 @@ def test_a_large_record_has_room_for_every_month_and_posting():
     assert run.month(1_499, "current") == (4, 2)
 
 
+@pytest.mark.parametrize("version", [BILLS - 1, BILLS])
+def test_a_record_saves_each_row_once_for_a_rollback(version):
+    """However many events change the row. The rollback still gives the rows as they were."""
+    run = Run(1, Allowance(10**9), version=version)
+    run.store(*(Event(account, "tokens", 1) for account in ACCOUNTS))
+    tables, offset = run.ledger.tables, run.partition.log_end
+    before, saved = (
+        [rows.tobytes() for rows in (tables.grants, tables.months, tables.usages)],
+        tables.change_bytes,
+    )
+    run.store(*[Event(account, "tokens", 1) for account in ACCOUNTS] * 1_000)
+    assert 0 < tables.change_bytes - saved < 500 * len(ACCOUNTS)
+    assert run.month(0, "current") == (RATE * 1_001, 0)
+    tables.take_back(offset)
+    assert [rows.tobytes() for rows in (tables.grants, tables.months, tables.usages)] == before
+
+
+def test_a_long_list_of_saved_rows_gives_its_memory_back(monkeypatch):
+    monkeypatch.setattr("tallymark_store.partition.ledger.tables._LISTED_KEPT", 2_048)
+    run = Run(1, Allowance(10**9))
+    for _ in range(2):
+        run.store(*(Event(account, "tokens", 1) for account in range(5_000)))
+        run.ledger.tables.settle(run.partition.log_end)
+        assert max(map(len, run.ledger.tables._lists.values())) <= 2_048
+    assert run.month(4_999, "current") == (RATE * 2, 0)
+
+
 def test_a_cost_is_at_most_the_largest_value():
     run = Run(1, None)
     run.store(Event(1, "tokens", limits.VALUE_MAX), Event(1, "tokens", limits.VALUE_MAX))

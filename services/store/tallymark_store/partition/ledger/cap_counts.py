@@ -181,6 +181,11 @@ class Counts:
         """Have the next committed record remove every count whose window is over, however few they are."""
         self._sweep_ns = self._swept = 0
 
+    @property
+    def change_bytes(self) -> int:
+        """The memory of the tallies that are saved for a rollback."""
+        return self.state[CapState.CHANGES] * _CHANGE.itemsize
+
     def take_back(self, offset: int) -> None:
         """Take back what the records from an offset on have counted."""
         core.take_back_counts(self.native, offset)

@@ -997,6 +997,13 @@ class Ledger:
 
     # ------------------------------------------------------------ committed records, and lost leaderships
 
+    @property
+    def change_bytes(self) -> int:
+        """The memory of the rows that are saved until their records are folded."""
+        if not self.feature_log:
+            return 0
+        return self.tables.change_bytes + (0 if self.caps is None else self.caps.counts.change_bytes)
+
     def settle(self, end_offset: int, append_ns: int) -> None:
         """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
         self.subscriptions.settle(end_offset)

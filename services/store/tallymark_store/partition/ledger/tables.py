@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import LedgerCounters
+from tallymark_core.layouts import ChangeHints, LedgerCounters
 from tallymark_core.library import Structure, core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -87,7 +87,9 @@ HARD: Final = "prepaid"  # the field of a month that has `hard` once its feature
 _ANNEX_FIELDS: Final = list(ANNEX.names or ())
 _OF_ANNEX: Final = frozenset(_ANNEX_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
-_LISTED_RESERVED: Final = 1 << 15
+_LISTED_RESERVED: Final = 1 << 20
+_LISTED_KEPT: Final = 1 << 16  # a list with more room gives its memory back once it is empty
+_CHANGE_LISTS: Final = (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES)
 _FIRST_ROOM: Final = 1_024
 _SLACK: Final = 64  # rows for which `ready` has room in each list: more than one step of the core needs, but for long chains
 
@@ -159,6 +161,7 @@ class Tables:
             LedgerCounters.POSTINGS: Arena(POSTING, reserve_rows=_LISTED_RESERVED),
         }
         self._lists = {counter: arena.array[:_FIRST_ROOM] for counter, arena in self._list_arenas.items()}
+        self._hints: Ints = np.zeros(ChangeHints.WORDS, np.int64)
         self._others: dict[str, Any] = {"seed": salt}  # fields of the core's struct that other objects own
         self._native: Structure | None = None
 
@@ -190,6 +193,11 @@ class Tables:
     def postings(self) -> Rows:
         """The postings whose events aren't committed."""
         return self._used(LedgerCounters.POSTINGS)
+
+    @property
+    def change_bytes(self) -> int:
+        """The memory of the rows that are saved for a rollback."""
+        return sum(self._used(counter).nbytes for counter in _CHANGE_LISTS)
 
     def _used(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
@@ -233,6 +241,7 @@ class Tables:
                 index=(self._index.table, self._index.shards),
                 annexes=self._annexes.array,
                 counters=self.counters,
+                hints=self._hints,
                 **self._others,
             )
         return self._native
@@ -312,7 +321,7 @@ class Tables:
 
     def settle(self, end_offset: int) -> None:
         """Forget, now or later, how rows were before the records below an offset, which are committed."""
-        for counter in (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES):
+        for counter in _CHANGE_LISTS:
             count = self.counters.item(counter)
             # Committed changes do no harm, so they stay until few others have to be moved for them.
             if count and 4 * (done := self._below(counter, end_offset)) >= 3 * count:
@@ -328,6 +337,9 @@ class Tables:
         rest = self._used(counter)[count:]
         if len(rest):
             self._lists[counter][: len(rest)] = rest
+        elif len(self._lists[counter]) > _LISTED_KEPT:
+            self._list_arenas[counter] = Arena(rest.dtype, reserve_rows=_LISTED_RESERVED)
+            self._lengthen(counter, _FIRST_ROOM)
         self.counters[counter] = len(rest)
 
     def take_back(self, applied: int) -> None:
