@@ -62,14 +62,19 @@ def _status(pid: int, field: str) -> int:
     return 0
 
 
-def start(data_dir: Path, port: int = 0, /, **settings: object) -> Target:
+def start(data_dir: Path, port: int = 0, checkout: Path | None = None, /, **settings: object) -> Target:
     """Start a server, by default on a free port, and wait until it serves. For `settings` see `config.Settings`.
+
+    With a `checkout`, the server runs the code of that folder.
 
     Raises:
         RuntimeError: the server ended before it served.
     """
     environment = dict(os.environ)
     environment.update({f"TALLYMARK_{name.upper()}": str(value) for name, value in settings.items()})
+    if checkout is not None:
+        packages = [*checkout.resolve().glob("libs/*"), *checkout.resolve().glob("services/*")]
+        environment["PYTHONPATH"] = os.pathsep.join(map(str, packages))
     command = [
         sys.executable,
         "-m",
@@ -96,10 +101,10 @@ def start(data_dir: Path, port: int = 0, /, **settings: object) -> Target:
 
 
 @contextlib.contextmanager
-def fresh(**settings: object) -> Iterator[Target]:
+def fresh(checkout: Path | None = None, /, **settings: object) -> Iterator[Target]:
     """Run a server with an empty data directory. Remove the directory afterwards."""
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        target = start(Path(folder), **settings)
+        target = start(Path(folder), 0, checkout, **settings)
         try:
             yield target
         finally:

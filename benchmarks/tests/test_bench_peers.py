@@ -15,6 +15,7 @@ from tallymark_bench import closed_loop
 from tallymark_bench.peers import (
     call_times,
     comparison,
+    http_comparison,
     http_rates,
     postgresql_system,
     redis_system,
@@ -210,3 +211,12 @@ def test_a_rate_of_wrk_counts_only_if_all_requests_succeeded() -> None:
     for failure in ("  Non-2xx or 3xx responses: 3\n", "  Socket errors: connect 0, read 1\n"):
         with pytest.raises(click.ClickException, match="not all requests"):
             http_rates.rate_in(report.format(failure))
+
+
+async def test_a_comparison_of_checkouts_cancels_a_steady_change_of_speed() -> None:
+    speeds = itertools.count(100, 10)
+
+    async def run(is_ours: bool) -> float:
+        return next(speeds) * (2 if is_ours else 1)
+
+    assert await http_comparison.ratios(run, 3) == [2, 2, 2]

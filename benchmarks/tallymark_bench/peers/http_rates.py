@@ -47,6 +47,8 @@ class HttpLoad(NamedTuple):
     name: str
     path: str
     body: str = ""
+    connections: int = CONNECTIONS
+    keeps_alive: bool = True
 
 
 EVENTS: Final = HttpLoad("events", "/v1/events", '{"account": %d, "metric": "plain"}')
@@ -91,7 +93,9 @@ async def drive(address: str, load: HttpLoad, key: str, seconds: float, folder: 
             body=json.dumps(load.body) if load.body else "nil",
         )
     )
-    options = ("-t1", f"-c{CONNECTIONS}", f"-d{max(round(seconds), 1)}s", "--timeout=30s", f"-s{script}")
+    options = ["-t1", f"-c{load.connections}", f"-d{max(round(seconds), 1)}s", "--timeout=30s", f"-s{script}"]
+    if not load.keeps_alive:
+        options.append("-HConnection: close")
     process = await asyncio.create_subprocess_exec(
         "wrk", *options, f"http://{address}", stdout=asyncio.subprocess.PIPE
     )
