@@ -71,13 +71,17 @@ async def check_import(site, monkeypatch, events):
 async def change_terms(client, rng, account, now, name):
     """Give an account some grant, plan or billing day."""
     past, every = now - rng.uniform(1, 800) * DAY, rng.choice(EVERY)
-    match rng.choice(("grant", "changed grant", "plan", "plans", "billing")):
+    match rng.choice(("grant", "changed grant", "new amount", "plan", "plans", "billing")):
         case "grant":
             ends = rng.choice((None, now + rng.uniform(1, 90) * DAY))
             await client.grant(account, "api", 5, id=name, every=every, starts_at=past, expires_at=ends)
         case "changed grant":
             await client.grant(account, "api", 5, id=name, every=every, starts_at=past)
             await client.change_grant(account, "api", name, amount=7, expires_at=now + 20 * DAY)
+        case "new amount":
+            ends = rng.choice((None, now + rng.uniform(1, 300) * DAY))
+            await client.grant(account, "api", 5, id=name, every=every, starts_at=past, expires_at=ends)
+            await client.change_grant(account, "api", name, amount=7)
         case "plan":
             await client.subscribe(account, f"{every}-1", when="now")
         case "plans":

@@ -140,6 +140,7 @@ class PartitionArchive:
             if self.is_current and shared.store.partitions.get(number) is partition:
                 shared.store.refuse(partition, error)
             return False
+        shared.store.wal.segments.forget_maps_before(planned.cursor.segment)
         if not self.is_current:
             return False
         files = self.manifest.files if written is None else (*self.manifest.files, written)

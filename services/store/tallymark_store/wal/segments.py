@@ -229,6 +229,12 @@ class SegmentStore:
                 self._maps.popitem(last=False)
             return view
 
+    def forget_maps_before(self, segment: int) -> None:
+        """Let the pages of older segments leave the process's memory, once the views that were handed out have gone."""
+        with self._maps_lock:
+            for number in [number for number in self._maps if number < segment]:
+                del self._maps[number]
+
     def remove_before(self, floor: int) -> int:
         """Remove the segments below `floor`, which the caller no longer needs; return how many bytes that freed."""
         freed = 0

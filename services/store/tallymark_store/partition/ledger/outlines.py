@@ -15,6 +15,7 @@ import numpy as np
 from tallymark_core.layouts import FeatureTerms, LedgerCounters, Outline, Term
 from tallymark_protocol.definitions.features import EVERY, EVERY_PLAN
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.partition.ledger.notes import FormerTerms
 from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms, Source
 from tallymark_store.partition.ledger.windows import NOTHING, DefaultAllowance, GrantWindows
 from tallymark_store.partition.prepared import Ints
@@ -148,21 +149,32 @@ class Outlines:
         grants = ledger.tables.grants
         account, place = grants["account"].item(first), grants["feature"].item(first)
         plans = ledger.plan_grants(account, place).values()
+        former = ledger.notes.of(account, place, FormerTerms)
         is_whole = bool(
             account in self._irregular
             or ledger.sources.partial
-            or ledger.notes.former_terms(account, place)
+            or (former and self._has_new_expiry(first, former))
             or any(plan.earlier for plan in plans)
         )
         if is_whole:
             terms = self._all_terms(account, place)
-        else:  # the rows lack only the plans' steps
-            terms = [_instant(0), *(_instant(step[0]) for plan in plans for step in plan.steps[1:])]
+        else:  # the rows lack only the instants of the plans' steps, and of new amounts
+            instants = [0, *(step[0] for plan in plans for step in plan.steps[1:])]
+            terms = list(map(_instant, [*instants, *(one.until_ns for one in former)]))
         if first >= len(self._outlines):
             self._outlines = _with_room(self._outlines, first + 1)
             ledger.tables.use(outlines=self._outlines, outline_count=len(self._outlines))
         self._outlines[first] = *self._add(terms), is_whole
         self._outlined.append(first)
+
+    def _has_new_expiry(self, first: int, former: list[FormerTerms]) -> bool:
+        """Return whether some grant of a chain has had another expiry."""
+        grants, row, expiries = self._ledger.tables.grants, first, set()
+        while row >= 0:
+            *_, expires_ns, _, _, offset, _, following, _, _ = grants[row].item()
+            expiries.add((offset, expires_ns))
+            row = following - 1
+        return any((one.grant, one.expires_ns) not in expiries for one in former)
 
     def _all_terms(self, account: int, place: int) -> list[TermRow]:
         terms = AccountTerms(self._ledger, account, place)

@@ -63,8 +63,8 @@ class Postings:
         if not self._before or self._before[0][0] >= end_offset:
             return
         first = self._posted_below(end_offset)
-        self._tables.drop_first(LedgerCounters.POSTINGS, first - self._first)
-        self._first = first
+        if self._tables.drop_settled(LedgerCounters.POSTINGS, first - self._first):
+            self._first = first
         while self._before and self._before[0][0] < end_offset:
             self._before.popleft()
 

@@ -89,7 +89,6 @@ _OF_ANNEX: Final = frozenset(_ANNEX_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
 _LISTED_RESERVED: Final = 1 << 20
 _LISTED_KEPT: Final = 1 << 16  # a list with more room gives its memory back once it is empty
-_CHANGE_LISTS: Final = (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES)
 _FIRST_ROOM: Final = 1_024
 _SLACK: Final = 64  # rows for which `ready` has room in each list: more than one step of the core needs, but for long chains
 
@@ -191,13 +190,13 @@ class Tables:
 
     @property
     def postings(self) -> Rows:
-        """The postings whose events aren't committed."""
+        """The postings, but for most of those whose events are committed."""
         return self._used(LedgerCounters.POSTINGS)
 
     @property
     def change_bytes(self) -> int:
-        """The memory of the rows that are saved for a rollback."""
-        return sum(self._used(counter).nbytes for counter in _CHANGE_LISTS)
+        """The memory of the postings, and of the rows that are saved for a rollback."""
+        return sum(self._used(counter).nbytes for counter in self._lists)
 
     def _used(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
@@ -321,26 +320,30 @@ class Tables:
 
     def settle(self, end_offset: int) -> None:
         """Forget, now or later, how rows were before the records below an offset, which are committed."""
-        for counter in _CHANGE_LISTS:
-            count = self.counters.item(counter)
-            # Committed changes do no harm, so they stay until few others have to be moved for them.
-            if count and 4 * (done := self._below(counter, end_offset)) >= 3 * count:
-                self.drop_first(counter, done)
+        for counter in (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES):
+            if self.counters.item(counter):
+                self.drop_settled(counter, self._below(counter, end_offset))
 
     def _below(self, counter: int, offset: int) -> int:
         """Return how many entries of a list are of records below an offset."""
         offsets = self._used(counter)["offset"]
         return bisect_left(offsets, offset)  # numpy's search would copy the column first
 
-    def drop_first(self, counter: int, count: int) -> None:
-        """Drop the first entries of the list that a counter belongs to."""
+    def drop_settled(self, counter: int, count: int) -> bool:
+        """Drop the first entries of the list that a counter belongs to, or return False.
+
+        Entries of committed records do no harm, so they stay until few others have to be moved for them.
+        """
         rest = self._used(counter)[count:]
+        if 3 * len(rest) > count:
+            return False
         if len(rest):
             self._lists[counter][: len(rest)] = rest
         elif len(self._lists[counter]) > _LISTED_KEPT:
             self._list_arenas[counter] = Arena(rest.dtype, reserve_rows=_LISTED_RESERVED)
             self._lengthen(counter, _FIRST_ROOM)
         self.counters[counter] = len(rest)
+        return True
 
     def take_back(self, applied: int) -> None:
         """Take back what records from an offset on have changed."""
