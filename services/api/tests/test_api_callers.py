@@ -6,6 +6,7 @@ import http.client
 import random
 import socket
 
+import numpy as np
 import pytest
 
 from tallymark import AsyncClient, Client, Event, MetricSchema
@@ -15,6 +16,8 @@ from tallymark_api.server.executor import Executor
 from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce
+from tallymark_ingest.gateway import Gateway
+from tallymark_ingest.split import sizes_of
 from tallymark_protocol.errors import BackpressureError, ErrorCode, WireError
 from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFetch, FrameType, Hello
 from tallymark_protocol.wire.codec import decode, encode
@@ -233,3 +236,20 @@ async def test_a_key_has_one_file_read_at_a_time_and_cant_fill_the_queue(monkeyp
     done.set()
     results = await asyncio.gather(*tasks, return_exceptions=True)
     assert results.count(None) == 1 + limits.FILES_WAITING_MAX * 3 // 4 + 1
+
+
+def test_a_keys_large_chunks_wait_for_their_turn_and_none_is_refused(server, keys, monkeypatch):
+    """All chunks fit into one read."""
+    ingest, sent, open_events = Gateway.ingest, [], []
+
+    def counting(gateway, connection, request_id, body, *args, **options):
+        ingest(gateway, connection, request_id, body, *args, **options)
+        if options.get("caller") is not None:
+            sent.append(sizes_of(body)[0])
+            open_events.append(sum(request.events for request in gateway._open))
+
+    monkeypatch.setattr(Gateway, "ingest", counting)
+    with Client(server, key=keys["ingest"]) as client:
+        client.ingest_columns("calls", account_ids=np.full(1_000_000, 77))
+    assert sum(sent) == 1_000_000
+    assert max(open_events) <= 200_000

@@ -86,8 +86,8 @@ _TOGETHER_EVENTS_MAX: Final = 8_192
 _BATCHES_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
 _EVENTS_PER_TICK: Final = 65_536  # after so many, no further batch begins
 _KEY_IS_FULL: Final = "this key has too many pending requests at the gateway"
-# An event takes a store's time even if it takes no bytes. A key's default quota is thus full with two of the largest batches.
-_QUOTA_BYTES_PER_EVENT: Final = 56
+# An event takes a store's time even if it takes no bytes. A key's default quota is thus full with two of the largest chunks.
+_QUOTA_BYTES_PER_EVENT: Final = 120
 _DEADLINES_MIN: Final = 1_024  # entries below which the heap of deadlines is left alone
 
 

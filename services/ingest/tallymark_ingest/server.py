@@ -66,6 +66,9 @@ from tallymark_runtime.stores.connections import StoreConnections
 from tallymark_runtime.system.clock import Clock
 
 _KEY: Final = CallerKind.KEY
+# Charged to a caller for each event of a large read. A store in this process takes that time in later iterations of the loop.
+_EVENT_S: Final = 2e-6
+_CHARGED_EVENTS_MIN: Final = 16_384
 # By the type of a caller's frame that of its appends.
 _APPENDS: Final = {
     int(FrameType.INGEST): int(FrameType.APPEND),
@@ -132,9 +135,8 @@ class GatewayServer(HandlerBase):
         self._is_scheduled = False
         self._turn_ns = 0  # the time as this turn knows it; 0 outside of one
         self._is_paused = False
-        self._suspended: list[
-            CallerId
-        ] = []  # keys that aren't read from, because they have too much in flight
+        # Keys that aren't read from, because they have too much in flight; each with the rest of its last read.
+        self._suspended: dict[CallerId, tuple[ServerConnection, list[Frame]]] = {}
         self._much_bytes = (
             config.core.pending_bytes_max // 2
         )  # in flight, from which on the core is asked whether it is full
@@ -190,7 +192,8 @@ class GatewayServer(HandlerBase):
         now = self._clock.monotonic_ns()
         ingest = self.core.ingest
         caller = connection.caller_id if connection.caller_id.kind is _KEY else None
-        for frame in frames:
+        events_before = self.core.counters.events
+        for done, frame in enumerate(frames, 1):
             if frame.type not in _APPENDS:
                 connection.respond_error(
                     frame.request_id,
@@ -208,9 +211,12 @@ class GatewayServer(HandlerBase):
                 )
             else:
                 self._ingest_audited(connection, frame, now, caller)
-        if caller is not None and self.core.is_full_for(caller) and caller not in self._suspended:
-            self._suspended.append(caller)
-            self._server.admission.suspend(caller)
+            if caller is not None and self.core.is_full_for(caller) and caller not in self._suspended:
+                self._suspended[caller] = connection, frames[done:]
+                self._server.admission.suspend(caller)
+                break
+        if (events := self.core.counters.events - events_before) >= _CHARGED_EVENTS_MIN:
+            connection.charge(events * _EVENT_S)
         if not self._is_scheduled:
             if self.core.batches:  # other requests may join the next batch
                 self._is_scheduled = True
@@ -315,8 +321,11 @@ class GatewayServer(HandlerBase):
 
     def _resume_callers(self) -> None:
         for caller in [one for one in self._suspended if not self.core.is_full_for(one)]:
-            self._suspended.remove(caller)
+            connection, frames = self._suspended.pop(caller)
             self._server.admission.resume(caller)
+            if frames:
+                self._schedule()  # so that `on_frames` doesn't run the core within its caller
+                self.on_frames(connection, frames)
 
     def _pause(self) -> None:
         """Read nothing more from callers while too much is in flight; read on once enough is done."""

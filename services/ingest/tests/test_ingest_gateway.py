@@ -499,7 +499,7 @@ def test_few_events_of_a_key_wait_before_others_however_small_its_chunks_are():
     assert len(chunk) < 1_000
     while not gateway.answers:
         gateway.ingest("c", gateway.open_requests + 1, chunk, 0, 0, caller="greedy")
-    assert gateway.open_requests == 5
+    assert gateway.open_requests == 2
     gateway.tick(100 * MS)
     assert len(gateway.take_appends()) == 1
     assert gateway.next_deadline() <= 100 * MS

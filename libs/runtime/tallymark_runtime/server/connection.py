@@ -396,8 +396,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             except BackpressureError as error:
                 self.respond_error(request_id, error)
                 return
-        if self._admitted is not None:
-            self._admitted.charge(_CALL_S)
+        self.charge(_CALL_S)
         task = (self._admitted or self._loop).create_task(self._run_call(request_id, call, deadline))
         self._calls.add(task)
         task.add_done_callback(

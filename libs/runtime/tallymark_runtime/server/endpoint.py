@@ -57,6 +57,11 @@ class ServedEndpoint(Endpoint):
         if self._admitted is not None:
             self._admitted.count_buffers(input_bytes)
 
+    def charge(self, seconds: float) -> None:
+        """Count towards the caller's time slice what its requests will take later, or elsewhere."""
+        if self._admitted is not None:
+            self._admitted.charge(seconds)
+
     @property
     def is_connected(self) -> bool:
         """Whether there is a transport that takes writes."""

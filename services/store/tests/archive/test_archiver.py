@@ -792,3 +792,13 @@ async def test_views_can_read_merged_files(small: None) -> None:
         assert events == [row for row in everything if row[0] < end]
         sizes.add(len(events))
     assert max(sizes) >= 81
+
+
+async def test_archived_segments_are_unmapped() -> None:
+    """Their pages would count as the process's memory."""
+    world = World()
+    while len(world.driver.wal.segments.numbers()) < 4:
+        world.send(500)
+    await world.archiver.take_due()
+    assert list(world.driver.wal.segments._maps) == [world.driver.wal.synced_end.segment]
+    world.check()

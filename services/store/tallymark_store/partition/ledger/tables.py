@@ -332,10 +332,10 @@ class Tables:
     def drop_settled(self, counter: int, count: int) -> bool:
         """Drop the first entries of the list that a counter belongs to, or return False.
 
-        Entries of committed records do no harm, so they stay until few others have to be moved for them.
+        Entries of committed records do no harm, so they stay until they outnumber those that have to be moved.
         """
         rest = self._used(counter)[count:]
-        if 3 * len(rest) > count:
+        if len(rest) > count:
             return False
         if len(rest):
             self._lists[counter][: len(rest)] = rest
