@@ -295,12 +295,13 @@ async def test_a_caller_waits_as_long_as_it_has_overspent_and_nobody_else_waits(
     greedy.read_s = 10.5 * KEY_SLICE_S
     greedy.send(b"x")
     same_key.send(b"a")
-    same_key.send(b"b")
+    assert same_key.socket.reads  # a short request isn't worth a pause
+    same_key.send(b"b" * 1_024)
     assert same_key.connection.eof_received()
     other.send(b"y")
     assert (same_key.received, same_key.socket.reads, other.received) == (b"", False, b"y")
     assert await iterations_until(lambda: same_key.received) == 10
-    assert (same_key.received, same_key.socket.is_closed) == (b"ab.", True)
+    assert (same_key.received, same_key.socket.is_closed) == (b"a" + b"b" * 1_024 + b".", True)
 
 
 async def test_a_new_connection_is_read_before_the_strangers_that_have_shown_no_key(admission):
@@ -354,8 +355,8 @@ async def test_a_key_with_a_backlog_gets_short_slices_only_beside_other_callers(
 async def test_a_suspended_key_isnt_read_from_even_on_a_new_connection(admission):
     admission.suspend(SHOP)
     shop, cron = Client(admission, SHOP), Client(admission, CRON)
-    for client in (shop, cron):
-        client.send(b"x")
+    shop.send(bytes(2_000))
+    cron.send(b"x")
     await asyncio.sleep(0)
     assert (shop.received, shop.socket.reads, cron.received) == (b"", False, b"x")
     admission.resume(SHOP)

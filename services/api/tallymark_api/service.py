@@ -36,7 +36,7 @@ from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_api.requests.route import Answer, ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_api.routes.otlp import endpoints as otlp_routes
-from tallymark_api.server.connection import HttpConnection, header_lines
+from tallymark_api.server.connection import DateHeader, HttpConnection, header_lines
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins
@@ -136,11 +136,10 @@ class ApiService:
             self._stripe = StripeFollower(
                 stripe, library.StripeReader(stripe), self._coordinator, self._clock
             )
+        date = DateHeader(self._clock.now_ns)
         self._listener = Listener(
             self._guard.admission or Admission(),
-            lambda: HttpConnection(
-                self._handle, self._executor.identify, self._connections, self._clock.now_ns
-            ),
+            lambda: HttpConnection(self._handle, self._executor.identify, self._connections, date),
             self._guard.context,
             self._guard.stranger,
         )

@@ -3,13 +3,14 @@
 import asyncio
 import gzip
 import zlib
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tallymark_api import limits
-from tallymark_api.server.connection import HttpConnection
+from tallymark_api.server.connection import DateHeader, HttpConnection
 from tallymark_api.server.request import BodyError
 from tallymark_api.server.request_parser import RequestParser
 from tallymark_protocol.errors import BackpressureError
@@ -73,7 +74,7 @@ async def echo(connection, request):
 
 
 def connect(handle=echo, admission=None):
-    connection = HttpConnection(handle, lambda _: None, set(), lambda: 0)
+    connection = HttpConnection(handle, lambda _: None, set(), DateHeader(lambda: 0))
     admitted, transport = (
         AdmittedConnection(admission or Admission(), lambda: connection, OPEN_CALLERS),
         Transport(),
@@ -318,3 +319,13 @@ async def test_a_stalled_request_makes_room_for_one_that_arrives(stalled):
     assert served.sent.startswith(b"HTTP/1.1 200 ")
     assert refused.is_closed if stalled == "a head" else refused.sent.startswith(b"HTTP/1.1 429 ")
     assert admission.buffer_bytes < 1_000
+
+
+async def test_the_date_follows_the_clock(monkeypatch):
+    seconds = [0.0]
+    monkeypatch.setattr(asyncio, "get_running_loop", lambda: SimpleNamespace(time=lambda: seconds[0]))
+    date = DateHeader(lambda: int(seconds[0] * 10**9))
+    monkeypatch.undo()
+    assert date.line() == b"Date: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
+    seconds[0] = 1.25
+    assert date.line() == b"Date: Thu, 01 Jan 1970 00:00:01 GMT\r\n"

@@ -4,6 +4,7 @@ import http.client
 import json
 import socket
 
+import msgspec
 import pytest
 
 from tallymark import Client, Event, InvalidRequestError, MetricSchema, Receipt
@@ -484,7 +485,7 @@ async def problem_of(client, book, document, **headers):
     call = Call({}, None, {}, json.dumps(document).encode(), None, headers)
     around = ApiContext(client, book, RealClock().now_ns, OtlpMemory())
     with pytest.raises(ProblemError) as caught:
-        await store(around, call._replace(document=(await read(around, call)).document))
+        await store(around, msgspec.structs.replace(call, document=(await read(around, call)).document))
     return caught.value.problem
 
 

@@ -435,7 +435,8 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             self.abort()
 
     def _control_flow(self) -> None:
-        is_full = self._is_paused or bool(self._undelivered)
+        # Pausing costs system calls, and the sender of a short request mostly waits for its answer.
+        is_full = self._is_paused or len(self._undelivered) > _FIRST_READ_BYTES_MAX
         if is_full != self._is_socket_paused and self._socket is not None and not self.is_closing():
             self._is_socket_paused = is_full
             if is_full:

@@ -49,7 +49,7 @@ class ApiContext(NamedTuple):
     stripe: StripeFollower | None = None  # None unless Stripe is followed
 
 
-class Call(NamedTuple):
+class Call(msgspec.Struct, frozen=True):
     """A request, checked against its route."""
 
     path: Mapping[str, str]  # the parts of the path that the route names

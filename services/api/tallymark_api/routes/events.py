@@ -24,7 +24,7 @@ from tallymark_api.requests.event_bodies import (
     events_of,
     has_cloud_lines,
 )
-from tallymark_api.requests.json_arrays import json_pieces, line_pieces
+from tallymark_api.requests.json_arrays import PIECE_BYTES, json_pieces, line_pieces
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Route
 from tallymark_documents import values
 from tallymark_documents.cloud_events import BATCH, CloudEvent, check, usage_of
@@ -97,17 +97,19 @@ async def store_events(
     events, places, refused, _, can_repeat = sent
     unlogged = [*refused]  # the log has the other refused events, with their reasons
     stored = duplicates = 0
-    deadline = asyncio.get_running_loop().time() + limits.CALL_SECONDS
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + limits.CALL_SECONDS
     for first in range(0, len(events), _TOGETHER):
         part = events[first : first + _TOGETHER]
-        left = max(deadline - asyncio.get_running_loop().time(), 0.0)
         try:
-            receipt = await context.client.ingest(part, timeout=left)
+            receipt = await context.client.ingest(part, timeout=max(deadline - clock(), 0.0))
         except IngestError as error:
             found = _open(error, repeats_safely=can_repeat, is_begun=bool(stored or duplicates))
             raise ProblemError(found) from error
         stored += receipt.n_stored
         duplicates += receipt.n_duplicates
+        if receipt.ok:
+            continue
         some = places[first : first + _TOGETHER]
         found_refused = _refused(receipt, some, part)
         unsent = {some[bad.index] for bad in receipt._bad}
@@ -128,10 +130,12 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
     has_clouds = has_cloud_lines(call.body, content_type)
     if content_type in LINES:
         pieces = line_pieces(call.body)
+    elif len(call.body) <= PIECE_BYTES:
+        pieces = [call.body]
     else:
         is_batch = content_type == BATCH or not call.headers.get("ce-specversion")
         pieces = await in_steps(json_pieces(call.body, is_batch=is_batch))
-    turns = Turns()
+    turns = Turns() if len(pieces) > 1 else None
     counting: set[str] = set()  # the metrics that the types of CloudEvents count for
     for piece in pieces:
         if content_type in LINES:
@@ -143,7 +147,8 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
             given, refused, metrics = await _counted(context, clouds)
             counting |= metrics
         await reader.add(given, refused)
-        await turns.step()
+        if turns is not None:
+            await turns.step()
     if (
         isinstance(call.params, StoreParams)
         and call.params.partial == "true"
@@ -295,8 +300,6 @@ def code_of(reason: int) -> str:
 
 def _refused(receipt: Receipt, places: list[int], events: list[Event]) -> list[RefusedEvent]:
     """Return the events that the cluster has refused, with their positions in the request."""
-    if receipt.ok:
-        return []
     causes = [
         (item.index, code_of(item.reason), item.message.removeprefix(f"event {item.index}: "))
         for item in receipt.rejected

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from email.utils import formatdate
@@ -27,6 +26,7 @@ _PARSED_BYTES_MIN: Final = 512
 _PARSED_BYTES_MAX: Final = 16 * 1024
 # With these headers, few bytes can take long to read.
 _COSTLY_HEADERS: Final = ("Transfer-Encoding", "Content-Encoding")
+_DATE_S: Final = 0.25
 _STATUS_PREFIX: Final = b"HTTP/1.1 "
 # One delay for each further byte of the prefix.
 _PROBE_DELAYS_S: Final = (0.001, 0.004, 0.02, 0.05, 0.2, 0.5, 2.0, 5.0)
@@ -44,6 +44,23 @@ def header_lines(headers: Mapping[str, str]) -> bytes:
     return "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
 
 
+class DateHeader:
+    """The `Date` of a server's responses. It reads the wall clock a few times a second at most."""
+
+    def __init__(self, now_ns: Callable[[], int]) -> None:
+        self._now_ns = now_ns
+        self._clock = asyncio.get_running_loop().time
+        self._line = b""
+        self._until = -math.inf
+
+    def line(self) -> bytes:
+        """Return the header's line."""
+        if (now := self._clock()) >= self._until:
+            self._line = f"Date: {formatdate(self._now_ns() // 10**9, usegmt=True)}\r\n".encode()
+            self._until = now + _DATE_S
+        return self._line
+
+
 class HttpConnection(asyncio.Protocol):
     """A client's connection.
 
@@ -51,7 +68,7 @@ class HttpConnection(asyncio.Protocol):
         handle: answers a request with `respond`, or with `begin` and `write`. It raises nothing.
         identify: sets the caller of a request.
         connections: the open connections, which this one joins and leaves.
-        now_ns: returns the time.
+        date: of the responses.
 
     Attributes:
         connected: whether the connection is open.
@@ -65,9 +82,9 @@ class HttpConnection(asyncio.Protocol):
         handle: Handler,
         identify: Callable[[Request], None],
         connections: set[HttpConnection],
-        now_ns: Callable[[], int],
+        date: DateHeader,
     ) -> None:
-        self._now_ns = now_ns
+        self._date = date
         self._handle = handle
         self._identify = identify
         self._connections = connections
@@ -322,7 +339,7 @@ class HttpConnection(asyncio.Protocol):
             headers += b"Connection: keep-alive\r\n"
         if status != 204:
             headers += b"Content-Length: %d\r\n" % length
-        head = b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, _date_line(self._now_ns() // 10**9))
+        head = b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, self._date.line())
         self._has_responded, self._transport.is_new = True, False
         if self._has_eof:
             self._stop_probing()
@@ -356,8 +373,3 @@ def _is_urgent(request: Request) -> bool:
     return request.method in {"POST", "OPTIONS"} and not any(
         map(request.headers.__contains__, _COSTLY_HEADERS)
     )
-
-
-@functools.lru_cache(maxsize=1)
-def _date_line(seconds: int) -> bytes:
-    return f"Date: {formatdate(seconds, usegmt=True)}\r\n".encode()

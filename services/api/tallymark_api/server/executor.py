@@ -76,9 +76,8 @@ class Executor:
         self._large_bodies: FairSemaphore[CallerId] = FairSemaphore(
             limits.LARGE_BODIES_AT_ONCE, lambda _, held: 2 * held < limits.LARGE_BODIES_AT_ONCE
         )
-        self._keys: dict[
-            str, tuple[Caller, CallerId]
-        ] = {}  # by `Authorization`: an application repeats its key
+        # By `Authorization`: an application repeats its key.
+        self._keys: dict[str, tuple[Caller, CallerId]] = {}
 
     def identify(self, request: Request) -> None:
         """Set the caller of a request."""
@@ -200,7 +199,9 @@ class Executor:
 
         async def execute(seed: bytes, was_begun: bool) -> Answer:
             try:
-                answer = await self._execute(context, request, route, call._replace(seed=seed))
+                answer = await self._execute(
+                    context, request, route, msgspec.structs.replace(call, seed=seed)
+                )
             except (ProblemError, TallymarkError) as error:
                 found = problem_of(error)
                 if was_begun and found.status == 404 and 204 in route.answers:

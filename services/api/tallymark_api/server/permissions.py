@@ -45,10 +45,11 @@ async def read_and_check(context: ApiContext, call: Call, permit: Permit) -> Cal
     if permit.reads is not None:
         reading = await permit.reads(context, call)
         await check(context, call.grants, reading.needs)
-        return call._replace(document=reading.document)
-    if call.grants is not EVERYTHING:
-        need = Need(permit.rights, permit.accounts(call), permit.metrics(call))
-        await check(context, call.grants, [need])
+        return msgspec.structs.replace(call, document=reading.document)
+    if (grants := call.grants).accounts is not None or grants.metrics is not None:
+        await check(context, grants, [Need(permit.rights, permit.accounts(call), permit.metrics(call))])
+    elif grants is not EVERYTHING:
+        check_right(grants, *permit.rights)
     return call
 
 

@@ -103,7 +103,7 @@ async def store_batch(context: ApiContext, call: Call) -> Answer:
 async def _store(context: ApiContext, call: Call) -> list[LagoStored]:
     found: LagoRequest = call.document
     try:
-        await store_events(context, call._replace(document=found.events))
+        await store_events(context, msgspec.structs.replace(call, document=found.events))
     except ProblemError as error:
         refused = error.problem.events
         if not isinstance(refused, list) or {event.code for event in refused} != {"conflict"}:
@@ -137,7 +137,9 @@ async def _read(context: ApiContext, call: Call, given: list[Any]) -> Reading:
         for event, time in zip(events, times, strict=True)
     ]
     body = _encoder.encode(clouds)
-    reading = await read_events(context, call._replace(headers={"Content-Type": BATCH}, body=body))
+    reading = await read_events(
+        context, msgspec.structs.replace(call, headers={"Content-Type": BATCH}, body=body)
+    )
     stored = [
         LagoStored(
             transaction_id=event.transaction_id,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
 from tallymark_api import limits
 from tallymark_api.compat.lago.events import LagoRequest, is_of_lago
 from tallymark_api.compat.lago.events import read as read_of_lago
@@ -27,7 +29,7 @@ async def read(context: ApiContext, call: Call) -> Reading:
     headers = call.headers
     if kind not in _KNOWN and not headers.get("ce-specversion"):
         headers = {"Content-Type": BATCH}
-    return await read_events(context, call._replace(headers=headers))
+    return await read_events(context, msgspec.structs.replace(call, headers=headers))
 
 
 async def ingest(context: ApiContext, call: Call) -> Answer:

@@ -237,7 +237,7 @@ async def change(context: ApiContext, call: Call) -> Answer:
 
 async def delete(context: ApiContext, call: Call) -> Answer:
     """Delete a meter."""
-    return await delete_metric(context, call._replace(path={"code": call.path["meter"]}))
+    return await delete_metric(context, msgspec.structs.replace(call, path={"code": call.path["meter"]}))
 
 
 _ONE: Final = "/api/v1/meters/{meter}"
