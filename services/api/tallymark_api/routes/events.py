@@ -180,11 +180,14 @@ class Reader:
         if before:
             refused = [msgspec.structs.replace(item, index=before + item.index) for item in refused]
         self.refused += refused
+        events, places = self.events, self.places
+        code, schema = "", None
         for index, item in given:
             # A derived id also for events that are refused below: the ids of the others must not depend on that.
             identifier = item.id if item.id is not _ABSENT else None if ids is None else ids.next(item)
-            code = item.metric
-            schema = schemas[code] if code in schemas else await self._lookup(code)
+            if item.metric != code or schema is None:
+                code = item.metric
+                schema = schemas[code] if code in schemas else await self._lookup(code)
             if schema is None:
                 # A gateway may know a metric that was created a moment ago, but the event's value can't be read without it.
                 text = f"no metric has the code {code!r:.80}: create it first"
@@ -193,7 +196,7 @@ class Reader:
                 )
                 continue
             try:
-                self.events.append(event_of(item, schema, identifier))
+                events.append(event_of(item, schema, identifier))
             except InvalidRequestError as error:
                 self.refused.append(
                     refused_event(
@@ -201,8 +204,8 @@ class Reader:
                     )
                 )
             else:
-                self.places.append(before + index)
-                if schema.agg_type is _COUNT and item.value is not _ABSENT and item.value != 1:
+                places.append(before + index)
+                if item.value is not _ABSENT and schema.agg_type is _COUNT and item.value != 1:
                     self.counted = code
         self._before += last + 1
         check_count(self._before)
