@@ -77,3 +77,8 @@ def test_sim_a_snapshot_for_a_store_that_has_not_heard_of_an_erasure() -> None:
 def test_sim_a_load_that_is_replaced_before_its_call_is_retried() -> None:
     """The retry of `loads.apply` raised NotFoundError for a version that its first attempt had applied."""
     calls.PROFILE.check([7_700_094])
+
+
+def test_sim_a_grant_in_one_record_with_usage() -> None:
+    """Its recount waited for a second after a late event's, so an alert was raised from a provisional balance."""
+    calls.PROFILE.check([7_120_025])

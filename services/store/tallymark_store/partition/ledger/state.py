@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import takewhile
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -87,6 +88,8 @@ from tallymark_store.partition.ledger_changes import (
     TimelineChange,
 )
 from tallymark_store.partition.prepared import Bytes, Ints
+
+_URGENT_GRANTS_MAX: Final = 16  # in a row; more are an import, whose recounts run in the background
 
 
 class Ledger:
@@ -849,9 +852,9 @@ class Ledger:
         offset: int,
         append_ns: int,
     ) -> None:
-        places = found.places[first:end]
+        places, events = found.places[first:end], found.events[first:end]
         reviewed = {
-            place: account_numbers(data, columns)[found.events[first:end][places == place]]
+            place: account_numbers(data, columns)[events[places == place]]
             for place in sorted(set(places.tolist()))
             if self.features[place].feature.has_marks
         }
@@ -871,6 +874,10 @@ class Ledger:
             )
         for place, accounts in reviewed.items():
             self._review(accounts, place, offset, append_ns)
+        # Whoever tops an account up expects its new balance, even right after a late event's recount.
+        if self.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
+            chains = zip(account_numbers(data, columns)[events].tolist(), places.tolist(), strict=True)
+            self.urgent |= dict.fromkeys(chain for chain in chains if self.is_stale(*chain))
 
     def _take_other(
         self, event: SingleEvent, place: int, offset: int, append_ns: int, *, is_exact: bool
