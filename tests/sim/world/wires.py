@@ -50,7 +50,7 @@ class Wires:
 class WiredLoop(ProcessLoop):
     """The loop of a process that talks to others over TCP."""
 
-    plug: Plug  # set by `Wires.plug_in`
+    plug: Plug | None = None  # None until the process has begun
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Factory, host: str, port: int, **_: Any
