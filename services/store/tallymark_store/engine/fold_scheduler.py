@@ -117,7 +117,8 @@ class Folding:
         """Take a record that this store has appended as leader; it is folded once it is committed."""
         self._backlogs[partition.partition].add(item, may_alert=may_alert)
         self.backlog_bytes += len(item.data)
-        self._owed = min(self._owed + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
+        if len(item.data):  # other records have offsets, but no events to fold
+            self._owed = min(self._owed + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
 
     def drop(self, number: int) -> None:
         """Forget the records of a partition that this store leads no longer: what is committed is in the log."""

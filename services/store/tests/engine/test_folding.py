@@ -279,3 +279,15 @@ async def test_a_slice_keeps_pace_with_a_flood_of_appends(records, folded):
     await asyncio.sleep(0)
     made.close()
     assert len(order) == folded
+
+
+async def test_records_without_events_lengthen_no_slice():
+    clock, order = Clock(), []
+    partition = Pieces("a", clock, order)
+    made = folding_of([partition], clock)
+    for offset in range(fold_scheduler.OWED_EVENTS_MIN + 1):
+        made.add(partition, FoldItem(offset + 1, offset, 0, b"", b"", None, None))
+    made.soon()
+    await asyncio.sleep(0)
+    made.close()
+    assert len(order) == fold_scheduler.FOLD_SLICE_NS // MS
