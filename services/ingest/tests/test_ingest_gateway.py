@@ -484,6 +484,7 @@ def test_one_key_takes_half_of_the_memory_at_most():
     (refusal,) = _receipts(gateway).values()
     assert (refusal.code, refusal.retriable) == (ErrorCode.OVERLOADED, True)
     assert 16 * 1024 <= pauses_at < gateway._bytes_by_caller["greedy"] <= 32 * 1024
+    assert gateway.pending_bytes <= 32 * 1024
     gateway.ingest("c", 0, chunk, 0, 0, caller="modest")
     assert (gateway.answers, gateway.is_full, gateway.is_full_for("modest")) == ([], False, False)
     gateway.tick(0)

@@ -75,7 +75,7 @@ class Outage:
         return await begin_recovery(coordinator, auditor._clock.now_ns(), **choices)
 
     def start(self, but: Sequence[str] = ()) -> None:
-        """Start the servers. One that runs already starts again, as `tallymark run` does when it sees a recovery."""
+        """Start the servers. A running server restarts, as `tallymark run` does when it sees a recovery."""
         for name, store in self._cluster.processes.items():
             if name not in but:
                 store.crash("it starts again", is_power_lost=False)

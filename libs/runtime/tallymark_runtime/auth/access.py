@@ -433,14 +433,14 @@ def check_events(grants: Grants, kind: int, body: bytes) -> None:
     if kind == FrameType.LOOK_UP:
         _check_look_up(grants, body)
         return
-    if not is_plain_usage_of(grants, body):
+    if not allows_without_parsing(grants, body):
         if not any(map(body.__contains__, _PREFIXES)):
             check_right(grants, Right.INGEST)
         _check_chunk(grants, body)
 
 
-def is_plain_usage_of(grants: Grants, chunk: bytes) -> bool:
-    """Return whether the grants cover a chunk without a look at its events. The chunk may lack its header."""
+def allows_without_parsing(grants: Grants, chunk: bytes) -> bool:
+    """Return whether the grants allow a chunk whose events needn't be parsed for that. The chunk may lack its header."""
     is_unbound = grants.accounts is None and grants.metrics is None
     return is_unbound and Right.INGEST in grants.rights and not any(map(chunk.__contains__, _PREFIXES))
 

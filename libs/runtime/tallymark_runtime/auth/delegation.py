@@ -16,7 +16,7 @@ from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills
 from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
-from tallymark_runtime.auth.access import check_call, check_events, is_plain_usage_of
+from tallymark_runtime.auth.access import allows_without_parsing, check_call, check_events
 
 _grants: Final = ContextVar("grants", default=EVERYTHING)
 
@@ -80,5 +80,5 @@ class CallersRights:
 
     def check_chunk(self, kind: FrameType, body: Body) -> None:
         """Refuse events that the current caller may not send."""
-        if (grants := _grants.get()) is not EVERYTHING and not is_plain_usage_of(grants, body.content):
+        if (grants := _grants.get()) is not EVERYTHING and not allows_without_parsing(grants, body.content):
             check_events(grants, kind, seal(body, producer_id=1, sequence=1, first_sent_ns=0))

@@ -153,7 +153,7 @@ class Outlines:
         is_whole = bool(
             account in self._irregular
             or ledger.sources.partial
-            or (former and self._has_new_expiry(first, former))
+            or (former and self._has_new_expiry(account, place, former))
             or any(plan.earlier for plan in plans)
         )
         if is_whole:
@@ -167,14 +167,12 @@ class Outlines:
         self._outlines[first] = *self._add(terms), is_whole
         self._outlined.append(first)
 
-    def _has_new_expiry(self, first: int, former: list[FormerTerms]) -> bool:
-        """Return whether some grant of a chain has had another expiry."""
-        grants, row, expiries = self._ledger.tables.grants, first, set()
-        while row >= 0:
-            *_, expires_ns, _, _, offset, _, following, _, _ = grants[row].item()
-            expiries.add((offset, expires_ns))
-            row = following - 1
-        return any((one.grant, one.expires_ns) not in expiries for one in former)
+    def _has_new_expiry(self, account: int, place: int, former: list[FormerTerms]) -> bool:
+        """Return whether one of an account's grants has had another expiry."""
+        tables = self._ledger.tables
+        offsets, ends = tables.grants["offset"], tables.grants["expires_ns"]
+        expiries = {offsets.item(row): ends.item(row) for row in tables.chain(account, place)}
+        return any(expiries.get(one.grant) != one.expires_ns for one in former)
 
     def _all_terms(self, account: int, place: int) -> list[TermRow]:
         terms = AccountTerms(self._ledger, account, place)
