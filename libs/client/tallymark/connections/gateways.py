@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 from tallymark.connections.delegation import Delegation
@@ -20,6 +18,7 @@ from tallymark_framing.addresses import open_link, split_address
 from tallymark_framing.identity import NOBODY, Identity
 from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, timed_out
 from tallymark_framing.long_results import LONG_BYTES, decode_in_turns
+from tallymark_framing.system_calls import boot_ns
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -62,15 +61,6 @@ def backoff_seconds(attempt: int, rng: random.Random) -> float:
     return ceiling * (0.5 + 0.5 * rng.random())
 
 
-# Goes on while the machine sleeps, as far as the system can tell. The loop's own clock stands still then: by that, what is
-# sent afterwards would seem to be as old as the sleep was long, too old for a store to tell whether it is a repeat.
-_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-boot_ns: Final[Callable[[], int]] = (
-    time.monotonic_ns if _BOOT_CLOCK is None else partial(time.clock_gettime_ns, _BOOT_CLOCK)
-)
-"""Returns the nanoseconds since some start, time asleep included."""
-
-
 class Gateways(LinkOwner):
     """The links of one client; see the module's docstring."""
 
@@ -84,6 +74,8 @@ class Gateways(LinkOwner):
         identity: Identity = NOBODY,
         is_local: bool = False,
         inside: Callable[[str], str] | None = None,
+        # Not the loop's clock, which stands still while the machine sleeps: what is sent afterwards would seem to be as old
+        # as the sleep was long, too old for a store to tell whether it is a repeat.
         clock_ns: Callable[[], int] = boot_ns,
         delegation: Delegation | None = None,
     ) -> None:

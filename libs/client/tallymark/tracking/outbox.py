@@ -22,6 +22,7 @@ from typing import Final
 from tallymark.tracking import file_names, kept_files, records
 from tallymark.tracking.queues import OutboxFullError, held_briefly
 from tallymark.tracking.segments import Segment
+from tallymark_framing.system_calls import sync_file
 from tallymark_protocol.errors import InvalidRequestError
 
 REFUSED_FILE: Final = "refused.jsonl"
@@ -175,7 +176,7 @@ class Outbox:
                 if segment.is_finished:
                     segment.remove()
                 else:
-                    os.fsync(segment.descriptor)
+                    sync_file(segment.descriptor)
         self.abandon()
 
     def abandon(self) -> None:

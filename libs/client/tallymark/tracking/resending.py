@@ -16,6 +16,7 @@ from tallymark.tracking.batches import Batches
 from tallymark.tracking.calls import AsyncTrackCalls
 from tallymark.tracking.entries import Entry, Refund, Tracked
 from tallymark.tracking.queues import BATCH_EVENTS_MAX
+from tallymark_framing.system_calls import sync_file
 from tallymark_protocol.errors import NotFoundError, Reason, TallymarkError
 
 _RESENDING: Final = "resending"  # in place of the cause, so that no client appends to the file
@@ -153,5 +154,5 @@ class _ClaimedFile:
                     os.fchown(file.fileno(), self._owner.st_uid, self._owner.st_gid)
                 file.write(b"\n".join([*lines, b""]))
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         self._path.unlink(missing_ok=True)

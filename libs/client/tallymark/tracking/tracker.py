@@ -22,7 +22,6 @@ import msgspec
 
 from tallymark import hosts
 from tallymark.connections.calls import closed
-from tallymark.connections.gateways import boot_ns
 from tallymark.tracking import file_names, refusals
 from tallymark.tracking.batches import AsyncErrandCalls, Batches
 from tallymark.tracking.entries import Errand, entry_of, payload_of, payload_of_errand
@@ -32,6 +31,7 @@ from tallymark.tracking.records import PAYLOAD_BYTES_MAX
 from tallymark.tracking.refusals import RefusedEvent
 from tallymark.tracking.segments import Segment
 from tallymark.tracking.share_notes import ShareNotes, are_releasable
+from tallymark_framing.system_calls import boot_ns
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.model import Event
 

@@ -3,7 +3,7 @@
 This is the only module in the project that reads a clock. `RealClock` reads the system clocks, `SteadyClock` protects servers
 from wall clock jumps, and `ManualClock` is a fake that advances only on request.
 
-Lease deadlines use CLOCK_BOOTTIME, which keeps running while the machine is suspended. With CLOCK_MONOTONIC, a resumed machine
+Lease deadlines use boot time, which keeps running while the machine is suspended. With the event loop's clock, a resumed machine
 would trust a lease that expired long ago.
 """
 
@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Protocol
+
+from tallymark_framing.system_calls import boot_ns
 
 
 class Clock(Protocol):
@@ -33,15 +34,15 @@ class RealClock:
     __slots__ = ()
 
     now_ns = staticmethod(time.time_ns)
-    monotonic_ns = staticmethod(partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME))
+    monotonic_ns = staticmethod(boot_ns)
 
 
 class SteadyClock:
     """Wall time that does not jump, for the servers' append times and windows.
 
-    This clock follows the wall clock as long as that keeps step with CLOCK_BOOTTIME, slewing included. Once the two part
+    This clock follows the wall clock as long as that keeps step with boot time, slewing included. Once the two part
     by more than `STEP_NS`, somebody has set the wall clock, perhaps by mistake. This clock then goes on from where it was,
-    at the pace of CLOCK_BOOTTIME, until the wall clock comes back or the process is started again. Log time never
+    at the pace of boot time, until the wall clock comes back or the process is started again. Log time never
     decreases, so a false hour, once stamped, could not be taken back.
 
     Args:
@@ -56,7 +57,7 @@ class SteadyClock:
         self._clock = clock
         self._report = report
         self._wall_ns = clock.now_ns()  # the last answer of `now_ns` ...
-        self._boot_ns = clock.monotonic_ns()  # ... and its time on CLOCK_BOOTTIME
+        self._boot_ns = clock.monotonic_ns()  # ... and its boot time
         self._parted = False
 
     def now_ns(self) -> int:

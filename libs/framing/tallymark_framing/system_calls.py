@@ -1,0 +1,57 @@
+"""The calls that differ between operating systems and that the SDK needs as well as the servers.
+
+Each name is Linux's call where this Python has it, and otherwise a portable call with the same guarantee. The choice is made once, at
+import, so a caller pays nothing for it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    _FULL_SYNC = None
+else:
+    _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)
+
+# Linux's CLOCK_MONOTONIC stands still while the machine sleeps. That of macOS goes on, unlike `time.monotonic` there.
+_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+boot_ns: Final[Callable[[], int]] = (
+    time.monotonic_ns if _BOOT_CLOCK is None else partial(time.clock_gettime_ns, _BOOT_CLOCK)
+)
+"""Returns the nanoseconds since some start, time asleep included."""
+
+FSYNC_IS_DURABLE: Final = _FULL_SYNC is None
+"""False on macOS, where `fsync` and its relatives leave the bytes in the drive's cache: see fsync(2) there."""
+
+_UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+
+
+def sync_file(descriptor: int) -> None:
+    """Make the content and the attributes of an open file or folder durable. Raises OSError."""
+    if _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+        except OSError as error:
+            # A network share has only `fsync`. Any other error stands: a second sync could succeed though the bytes are lost.
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def sync_folder(folder: Path) -> None:
+    """Make the creations, renames and removals in a folder durable. Raises OSError."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
