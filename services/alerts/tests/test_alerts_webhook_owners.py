@@ -278,6 +278,21 @@ def test_a_killed_instance_is_taken_over_and_nothing_is_missed() -> None:
     fleet(body)
 
 
+@pytest.mark.parametrize("webhooks", [0, 1])
+def test_a_lost_lease_is_a_warning_only_if_it_interrupts_a_webhook(
+    webhooks: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def body(made: Fleet) -> None:
+        await create(await made.start("a"), webhooks)
+        await asyncio.sleep(5)
+        made.lines["a"].is_cut = True
+        await asyncio.sleep(5)
+        made.lines["a"].is_cut = False
+
+    fleet(body)
+    assert caplog.text.count("the lease for delivering to webhooks is lost") == webhooks
+
+
 def test_an_instance_that_lost_the_coordinator_delivers_nothing_when_its_lease_may_have_run_out() -> None:
     """An instance without the coordinator stops delivering before another one begins, and gets its part again later."""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import difflib
 import random
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 import msgspec
 
 from tallymark_framing.addresses import split_address
+from tallymark_node.toml_parsing import parse_toml
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.coordinator import Coordinator, factory
@@ -42,7 +42,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """All settings. `make docs` writes the manual's page on settings from the comments."""
 
     # --- All roles
-    # The node's name, unique within its role. A store keeps its name for ever.
+    # The node's name, unique within its role. A store keeps its name for ever. By default `tallymark dev`
+    # takes the name that its data folder has.
     node_id: str = "node-1"
     # The address to listen on; `0.0.0.0` for all of the machine.
     host: str = "127.0.0.1"
@@ -277,10 +278,10 @@ def _given_values(
     values: dict[str, Any] = {}
     if path is not None:
         try:
-            values.update(tomllib.loads(path.read_text(encoding="utf-8")))
+            values.update(parse_toml(path.read_text(encoding="utf-8")))
         except OSError as error:
             raise InvalidRequestError(f"cannot read the configuration {path}: {error.strerror}") from None
-        except (ValueError, RecursionError) as error:  # not UTF-8, not TOML, or nested too deep
+        except ValueError as error:  # not UTF-8, not TOML, or nested too deep
             raise InvalidRequestError(f"the configuration {path} is not valid TOML: {error}") from None
     for name, text in environment.items():
         field = name.removeprefix(ENV_PREFIX).lower()

@@ -19,7 +19,7 @@ from tallymark_framing.addresses import join_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
 from tallymark_node.config import ROLES, Settings
-from tallymark_node.data_folder import store_count, store_folder
+from tallymark_node.data_folder import holds_store, store_count, store_folder
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
@@ -34,6 +34,7 @@ from tallymark_node.roles import (
     start_query,
     store_config,
 )
+from tallymark_node.store_names import with_stored_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_query import service as query
 from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
@@ -104,15 +105,27 @@ class Node:
         )
 
 
-def api_listen(settings: Settings) -> str:
+def check_replication(settings: Settings, processes: int) -> None:
+    """Raise InvalidRequestError if new partitions would wait for more stores than the server has."""
+    is_new = not holds_store(store_folder(Path(settings.data_dir), 1))
+    if is_new and settings.replication_factor > processes:
+        raise InvalidRequestError(
+            f"replication_factor is {settings.replication_factor}, but `tallymark dev` runs one store in each "
+            f"process, {processes} in all: remove the setting, or start a cluster with `tallymark run`"
+        )
+
+
+def api_listen(settings: Settings, report: Callable[[str], None]) -> str:
     """Return where the API of `dev` listens: at its port, or at a free one where that is taken."""
-    # With a free port for the gateway the API takes one as well, unless it was given another port than the usual one.
-    if settings.api_port and (settings.port or settings.api_port != Settings().api_port):
+    # With a free port for the gateway the API takes one as well, unless it was given a port.
+    if settings.api_port and (settings.port or settings.is_set("api_port")):
         with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             with contextlib.suppress(OSError):
                 probe.bind((settings.host, settings.api_port))
                 return join_address(settings.host, settings.api_port)
+        if settings.is_set("api_port"):
+            report(f"warning: port {settings.api_port} isn't available, so the API listens on a free port")
     return join_address(settings.host, 0)
 
 
@@ -127,8 +140,15 @@ async def running(settings: Settings, report: Callable[[str], None] = lambda _: 
         raise InvalidRequestError(
             f"the data in {settings.data_dir} has several stores: serve it with `tallymark dev`"
         )
-    place = Place(1, new_secret(), join_address(settings.host, settings.port), api_listen(settings))
-    async with roles_running(settings, place, open_coordinator(settings), report) as node:
+    check_replication(settings, 1)
+    place = Place(1, new_secret(), join_address(settings.host, settings.port), api_listen(settings, report))
+    coordinator = open_coordinator(settings)
+    try:
+        settings = await with_stored_name(settings, coordinator)
+    except BaseException:
+        await coordinator.close()
+        raise
+    async with roles_running(settings, place, coordinator, report) as node:
         yield node
 
 

@@ -27,10 +27,11 @@ from tallymark_node.data_folder import (
     store_count,
     store_folder,
 )
-from tallymark_node.dev import Place, api_listen
+from tallymark_node.dev import Place, api_listen, check_replication
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected
 from tallymark_node.roles import LEASE_TTL_S, open_coordinator
+from tallymark_node.store_names import store_name, with_stored_name
 from tallymark_node.supervisor import Worker, WorkerSpec
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
@@ -102,10 +103,12 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         TallymarkError, OSError, DiskError: why the server can't start.
     """
     _check_folders(Path(settings.data_dir))
+    check_replication(settings, count)
     clock, secret = RealClock(), new_secret()
     async with contextlib.AsyncExitStack() as stack:
         coordinator = open_coordinator(settings)
         stack.push_async_callback(coordinator.close)
+        settings = await with_stored_name(settings, coordinator)
         protection = await stack.enter_async_context(protected(settings, secret))
         moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
         keys = await follow_keys(coordinator, clock)
@@ -125,7 +128,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         stack.push_async_callback(server.close, deadline_s=0)
         gateway, address = await listen(join_address(settings.host, settings.port))
         stack.enter_context(gateway)
-        api = stack.enter_context((await listen(api_listen(settings)))[0])
+        api = stack.enter_context((await listen(api_listen(settings, report)))[0])
         _mark_restored(Path(settings.data_dir), count)
         listens = [inherited_address(one.fileno()) for one in (gateway, api)]
         workers = []
@@ -193,7 +196,7 @@ def _settings_of(settings: Settings, number: int) -> Settings:
     host, port = split_address(settings.telemetry) if settings.telemetry else ("", 0)
     return msgspec.structs.replace(
         settings,
-        node_id=f"{settings.node_id}-{number}",
+        node_id=store_name(settings.node_id, number),
         telemetry=join_address(host, port + number - 1) if port else settings.telemetry,
         grpc="",
     )

@@ -32,6 +32,16 @@ from tallymark_store.wal import WalConfig
 LEASE_TTL_S = 10.0
 
 
+def _lease_ttl_s(settings: Settings) -> float:
+    """Return the TTL of the leases for partitions and webhooks.
+
+    The leases of an embedded coordinator end with its process, so a short TTL would speed up no takeover.
+    """
+    if settings.coordinator == "embedded":
+        return max(settings.lease_ttl_seconds, LEASE_TTL_S)
+    return settings.lease_ttl_seconds
+
+
 def store_config(settings: Settings, listen: str) -> store.StoreConfig:
     """Return the settings of a store."""
     return store.StoreConfig(
@@ -62,10 +72,7 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
         replication_factor=settings.replication_factor,
         zone=settings.zone,
         copies_coordinator=is_etcd(settings.coordinator),
-        # With an embedded coordinator there is no other store that could take partitions over sooner.
-        lease_ttl_s=max(settings.lease_ttl_seconds, LEASE_TTL_S)
-        if settings.coordinator == "embedded"
-        else settings.lease_ttl_seconds,
+        lease_ttl_s=_lease_ttl_s(settings),
     )
 
 
@@ -131,7 +138,7 @@ async def start_alerts(
         moves=cluster.moves,
         listen=listen,
         advertise=settings.advertise,
-        lease_ttl_s=settings.lease_ttl_seconds,
+        lease_ttl_s=_lease_ttl_s(settings),
         webhook_allow_private=settings.webhook_allow_private,
         webhook_retry_s=settings.webhook_retry_s,
         sender_interval_s=settings.sender_interval_s,
@@ -200,7 +207,8 @@ async def start_api(
         brand_color=settings.api_brand_color,
         brand_logo=settings.api_brand_logo,
         version=software_version(),
-        waits=waits and not stripe.key,  # Stripe is compared even if nobody connects
+        # Stripe is compared even if nobody connects, and a logo that can't be read must stop the start.
+        waits=waits and not stripe.key and not settings.api_brand_logo,
         stripe=stripe if stripe.key else None,
     )
     service = await api.serve(config, coordinator, clock, guard, moving)

@@ -212,9 +212,11 @@ class Owners:
             if self._is_closing and not keeping.done():
                 await self._finish_all()
         finally:
+            # Without own webhooks a lost lease interrupts nothing, as after a laptop's sleep.
+            level = logging.WARNING if self._tasks else logging.INFO
             await self._stop_all()
             if keeping.done() and not keeping.cancelled() and keeping.exception() is None:
-                _log.warning("the lease for delivering to webhooks is lost: %s", keeping.result())
+                _log.log(level, "the lease for delivering to webhooks is lost: %s", keeping.result())
             keeping.cancel()
             await asyncio.gather(keeping, return_exceptions=True)
             await self._revoke(lease)

@@ -296,7 +296,7 @@ class _Offsets:
             positions_of(offsets)
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, InvalidRequestError) as error:
+        except (OSError, ValueError, RecursionError, InvalidRequestError) as error:
             raise InvalidRequestError(f"{self._file} contains no valid offsets: {error}") from error
         if not isinstance(offsets, dict):
             raise InvalidRequestError(f"{self._file} contains no valid offsets")

@@ -71,8 +71,8 @@ _LAST_NEWS_S = (
 def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
     """Run a server with all roles on this machine.
 
-    Prints a line that starts with `ready` once it accepts requests. SIGTERM or Ctrl-C stops the server. The data stays
-    in the data directory for the next start.
+    Prints a line that starts with `ready` once it serves all partitions, except damaged ones. SIGTERM or
+    Ctrl-C stops the server. The data stays in the data directory for the next start.
     """
     from tallymark_protocol.errors import TallymarkError
 
@@ -126,6 +126,11 @@ def run(role: str, config: Path | None) -> None:
     "--port", type=click.IntRange(0, 65_535), default=0, help="Gateway port. [default: a free port]"
 )
 @click.option(
+    "--api-port",
+    type=click.IntRange(0, 65_535),
+    help="Port of the HTTP API and the web UI. [default: a free port, or 7080 with --port]",
+)
+@click.option(
     "--data-dir", metavar="DIR", help="Keep the data in this directory. [default: a temporary directory]"
 )
 @click.option(
@@ -138,6 +143,7 @@ def run(role: str, config: Path | None) -> None:
 def demo(
     path: Path | None,
     port: int,
+    api_port: int | None,
     data_dir: str | None,
     limit: int | None,
     server: str | None,
@@ -158,7 +164,9 @@ def demo(
     from tallymark_protocol.errors import TallymarkError
 
     stay = sys.stdin.isatty() and sys.stdout.isatty()
-    serving = ServerOptions(port=port, data_dir=data_dir, stay=stay, timeout=options.timeout)
+    serving = ServerOptions(
+        port=port, api_port=api_port, data_dir=data_dir, stay=stay, timeout=options.timeout
+    )
     if path is None and limit is None:
         run_server(None, lambda stop: service.run(serving, stop, print_progress))
         return
@@ -203,6 +211,7 @@ def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
 async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None, stop: asyncio.Event) -> int:
     from tallymark_node import dev as node_module
     from tallymark_node.data_folder import store_count
+    from tallymark_node.served_partitions import wait_served
     from tallymark_runtime.system.process import settle
 
     if settings.processes or store_count(data_dir) > 1:
@@ -210,11 +219,13 @@ async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None,
 
         if (count := processes.process_count(settings)) > 1:
             async with processes.running(settings, count, print_progress) as server:
+                await wait_served(server.address)
                 await _apply(settings, server.address, file)
                 click.echo(f"ready {server.addresses} data={data_dir}")
                 _end_once_moved(server.moving, print_progress)
                 return await until(stop, server.failed)
     async with node_module.running(settings, print_progress) as node:
+        await wait_served(node.address)
         await _apply(settings, node.address, file)
         settle()
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")

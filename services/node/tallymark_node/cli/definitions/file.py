@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from decimal import Decimal
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -25,6 +26,7 @@ from tallymark_node.cli.definitions.entries import (
     webhook_entry,
 )
 from tallymark_node.cli.parse import closest
+from tallymark_node.toml_parsing import parse_toml
 from tallymark_protocol.definitions.features import check_draws, check_feature
 from tallymark_protocol.definitions.metrics import validate
 from tallymark_protocol.definitions.plans import check_plan
@@ -58,7 +60,7 @@ class DefinitionsFile:
             raise InvalidRequestError(f"{name} has more than {FILE_BYTES_MAX:,} bytes")
         try:
             self._text = content.decode("utf-8-sig")
-            table = toml_text.parse(self._text)
+            table = parse_toml(self._text, Decimal)
         except UnicodeDecodeError as error:
             line = content.count(b"\n", 0, error.start) + 1
             raise InvalidRequestError(f"{name}:{line}: the file must be UTF-8") from None

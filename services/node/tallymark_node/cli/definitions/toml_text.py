@@ -13,34 +13,8 @@ from tallymark_node.cli.definitions.entries import KeyPath
 
 _BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
 _CLOSING: Final = re.compile(r"[\]}]|'''|\"\"\"")  # a value of several lines ends in a line with one of these
-_DEPTH_MAX: Final = 32
-# `tomllib` needs memory in the square of a dotted key's parts. No text of a definition is as long as this pattern.
-_LONG_KEY: Final = re.compile(
-    r"""(?:^|[\[{,])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){600}""", re.MULTILINE
-)
 _GROUPED_MIN: Final = 10_000  # numbers from here on are written with underscores
 _LINE_CHARACTERS_MAX: Final = 100  # a longer array gets a line for each item
-
-
-def parse(text: str) -> dict[str, Any]:
-    """Return the table of a TOML text, with decimals. Raises ValueError or ArithmeticError, also for deep nesting."""
-    too_deep = f"keys, tables and arrays nest at most {_DEPTH_MAX} deep"
-    if long := _LONG_KEY.search(text):
-        line = text.count("\n", 0, long.end()) + 1
-        raise ValueError(f"{too_deep} (at line {line})")
-    try:
-        table = tomllib.loads(text, parse_float=Decimal)
-    except RecursionError:
-        raise ValueError(too_deep) from None
-    level: list[Any] = [table]
-    for _ in range(_DEPTH_MAX + 1):
-        nested = (
-            one.values() if isinstance(one, dict) else one for one in level if isinstance(one, dict | list)
-        )
-        level = [item for items in nested for item in items]
-    if level:
-        raise ValueError(too_deep)
-    return table
 
 
 def key_lines(text: str) -> dict[KeyPath, int]:

@@ -20,7 +20,7 @@ from tallymark_node import output
 from tallymark_node.cli.alerts import ALERT_COLUMNS, alert_row, all_alerts
 from tallymark_node.cli.common import Units, clocks
 from tallymark_node.cli.launcher import until
-from tallymark_node.config import Settings
+from tallymark_node.config import load
 
 ALERTS_SHOWN: Final = 6
 ALERTS_READ_MAX: Final = 50_000
@@ -31,6 +31,7 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the demo's server."""
 
     port: int = 0  # 0: a free one
+    api_port: int | None = None  # None: as `tallymark dev` chooses it
     data_dir: str | None = None  # None: a temporary folder
     stay: bool = False  # keep the server up until told to stop
     timeout: float = 30.0  # seconds for each request
@@ -56,7 +57,12 @@ async def serve(
     from tallymark_node import dev  # imported late, because the servers' modules take a second
 
     with tempfile.TemporaryDirectory(prefix="tallymark-demo-") as temporary:
-        settings = Settings(node_id="demo", port=options.port, data_dir=options.data_dir or temporary)
+        given = {
+            "port": options.port,
+            "api_port": options.api_port,
+            "data_dir": options.data_dir or temporary,
+        }
+        settings = load(None, {}, given)
         async with dev.running(settings, report) as node:
             output.line(f"a server runs at {node.address}; metering {subject}")
             async with AsyncClient([node.address], timeout=options.timeout) as client:
