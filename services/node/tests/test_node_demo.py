@@ -6,6 +6,7 @@ import pty
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -45,7 +46,10 @@ def test_the_demo_needs_no_git_and_its_suggested_commands_run(tmp_path):
     """In a terminal the server stays up until Ctrl-C."""
     ours, theirs = pty.openpty()
     environment = {**os.environ, "PATH": str(tmp_path), "TERM": "dumb"}
-    with subprocess.Popen(DEMO, stdin=theirs, stdout=theirs, cwd=tmp_path, env=environment) as process:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    demo = [*DEMO, "--api-port", str(port)]
+    with subprocess.Popen(demo, stdin=theirs, stdout=theirs, cwd=tmp_path, env=environment) as process:
         os.close(theirs)
         try:
             shown = b""
@@ -57,6 +61,7 @@ def test_the_demo_needs_no_git_and_its_suggested_commands_run(tmp_path):
                 "For the invoices of",
                 "a hard limit refuses",
                 "thresholds were crossed",
+                f"http://127.0.0.1:{port}/#/",
             ):
                 assert words in text
             commands = re.findall(r"^  tallymark (.*)\r$", text, re.MULTILINE)
