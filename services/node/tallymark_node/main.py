@@ -17,6 +17,7 @@ except ModuleNotFoundError:  # the SDK brings the command's name along, and not 
 
 from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, global_options
 from tallymark_node.cli.tree import RootCommand, assemble
+from tallymark_node.locale_encoding import use_utf8
 
 _EPILOG = """\b
 Example:
@@ -68,11 +69,7 @@ assemble(cli)
 
 def main() -> None:
     """Run the command line and exit with its status."""
-    # A name or a property of any script must not fail on a terminal of a poorer encoding.
-    for stream in (sys.stdout, sys.stderr):
-        reconfigure = getattr(stream, "reconfigure", None)
-        if reconfigure is not None:
-            reconfigure(errors="backslashreplace")
+    use_utf8()
     cli.main(prog_name="tallymark")
 
 
