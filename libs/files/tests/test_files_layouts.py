@@ -329,3 +329,13 @@ def test_a_name_with_a_hidden_character_stays_and_gets_a_warning(name, words):
     (warning,) = name_warnings([*totals, 42, "Müller GmbH"])
     assert words in warning
     assert "a different account from 'Big Co'" in warning
+
+
+def test_names_that_differ_only_in_case_stay_and_get_a_warning():
+    """One warning for each name, and a count after the first three."""
+    totals, _ = totals_of(f"customer,day,calls\nACME,{DAY},1\nacme,{DAY},2\nkiwi,{DAY},3\n")
+    assert totals == {"ACME": 1, "acme": 2, "kiwi": 3}
+    (warning,) = name_warnings([*totals, 42])
+    assert "'ACME' and 'acme' differ only in case" in warning
+    warnings = name_warnings(["Öz", "öz", "ÖZ", *"abcdABCD"])
+    assert (len(warnings), warnings[-1]) == (4, "further names that accounts have in different case: 2")

@@ -27,6 +27,7 @@ from tallymark_files.ingestion.earlier_ids import EarlierLoads, Known
 from tallymark_files.ingestion.earlier_properties import EarlierProperties
 from tallymark_files.ingestion.load_codes import LoadCodes, check_kept
 from tallymark_files.ingestion.lookalike_names import confusable_names
+from tallymark_files.ingestion.preview import ACCOUNTS_MAX
 from tallymark_files.ingestion.rows_in_loads import RowsInLoads
 from tallymark_files.ingestion.sent_by_programs import SentAsWell
 from tallymark_files.mapping import Manner
@@ -55,7 +56,8 @@ class Tally(msgspec.Struct):
     equal: int = 0  # events that say the same as an earlier one of the file, and count as further ones
     settled: int = 0  # rows with an outcome
     metrics: set[str] = set()  # that the file's events count for
-    confusable: set[str] = set()  # names of accounts that have a character which readers don't see
+    # For warnings about names: the first `ACCOUNTS_MAX` accounts, and later ones with a hidden character.
+    accounts: set[int | str] = set()
 
 
 class RowSink(Protocol):
@@ -101,7 +103,10 @@ class _Reading:
         self._tally.rows += batch.rows
         for events in batch.events:
             if isinstance(events.accounts, list):
-                self._tally.confusable |= confusable_names(events.accounts)
+                has_room = len(self._tally.accounts) < ACCOUNTS_MAX
+                self._tally.accounts.update(
+                    events.accounts if has_room else confusable_names(events.accounts)
+                )
         self._room.acquire()
         if self._is_stopped:
             raise _StoppedError

@@ -1,5 +1,6 @@
-"""Warns about account names that look like other names, because they contain a no-break space or a zero-width character.
+"""Warns about account names that look like other names.
 
+A name may contain a no-break space or a zero-width character, or differ from another name only in case.
 Such names are loaded unchanged. Event ids are derived from the account name, and programs send names unchanged, so normalising a
 name would make an already loaded file count twice.
 """
@@ -14,7 +15,11 @@ from typing import Final
 # Joiners (U+200C, U+200D) are left out: Persian and Indic words are spelled with them.
 _ZERO_WIDTH: Final = r"[\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]"
 _HIDDEN = re.compile(rf"[^\S ]|  |{_ZERO_WIDTH}")
-_WARNINGS_MAX: Final = 3
+_WARNINGS_MAX: Final = 3  # of each kind
+_ADVICE: Final = (
+    "If both are one customer, correct the name before the file's first load, or join the accounts afterwards "
+    "(tallymark accounts join)"
+)
 
 
 def confusable_names(accounts: Iterable[int | str]) -> set[str]:
@@ -23,14 +28,27 @@ def confusable_names(accounts: Iterable[int | str]) -> set[str]:
 
 
 def name_warnings(accounts: Iterable[int | str]) -> list[str]:
-    """Return warnings about the confusable names among some accounts."""
-    names = sorted(confusable_names(accounts))
-    warnings = [_warning(name) for name in names[:_WARNINGS_MAX]]
-    if len(names) > _WARNINGS_MAX:
-        warnings.append(
-            f"further accounts with such characters in their names: {len(names) - _WARNINGS_MAX:,}"
-        )
-    return warnings
+    """Return warnings about the names among some accounts that readers take for other names."""
+    names = sorted({name for name in accounts if isinstance(name, str)})
+    by_folded: dict[str, list[str]] = {}
+    for name in names:
+        by_folded.setdefault(name.casefold(), []).append(name)
+    hidden = [_warning(name) for name in sorted(confusable_names(names))]
+    cased = [_case_warning(*alike[:2]) for alike in by_folded.values() if len(alike) > 1]
+    return [
+        *_first(hidden, "further accounts with such characters in their names"),
+        *_first(cased, "further names that accounts have in different case"),
+    ]
+
+
+def _first(warnings: list[str], others: str) -> list[str]:
+    """Return the first warnings, and a line with the number of the others."""
+    more = len(warnings) - _WARNINGS_MAX
+    return [*warnings[:_WARNINGS_MAX], f"{others}: {more:,}"] if more > 0 else warnings
+
+
+def _case_warning(name: str, other: str) -> str:
+    return f"the names {name!r} and {other!r} differ only in case, and are different accounts. {_ADVICE}"
 
 
 def _warning(name: str) -> str:
@@ -42,7 +60,6 @@ def _warning(name: str) -> str:
     )
     visible = " ".join(re.sub(_ZERO_WIDTH, "", name).split())
     return (
-        f"the account {name!r} has {character} in its name, so it is a different account from {visible!r}. If both are "
-        "one customer, correct the name before the file's first load, or join the accounts afterwards (tallymark "
-        "accounts join)"
+        f"the account {name!r} has {character} in its name, so it is a different account from {visible!r}. "
+        f"{_ADVICE}"
     )

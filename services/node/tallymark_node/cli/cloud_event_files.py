@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallymark_node.cli.common import STATUS_REFUSED, Options, ignore_unread, tell
-from tallymark_node.cli.ingest_outcome import differing_note
+from tallymark_node.cli.ingest_outcome import differing_note, warn_of_names
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -142,6 +142,7 @@ class _Load:
                 mark=choices.load_mark,
             )
         self.rows = self.stored = self.duplicates = self.differing = self.left_out = 0
+        self._accounts: set[int | str] = set()  # at most about `ACCOUNTS_MAX`
 
     async def run(self) -> int | None:
         """Load the file; return the exit status."""
@@ -162,6 +163,7 @@ class _Load:
             self._rejects.close()
         if not self._rejects.count:
             self._rejects.remove_stale()
+        warn_of_names(self._accounts)
         with ignore_unread():
             self._report()
         if self._staged is not None:
@@ -180,7 +182,10 @@ class _Load:
     async def _send(self, usage: CountedLines) -> list[BadRow]:
         """Store events, and return the refused lines."""
         from tallymark_files.ingestion.cloud_events import store_lines
+        from tallymark_files.ingestion.preview import ACCOUNTS_MAX
 
+        if len(self._accounts) < ACCOUNTS_MAX:
+            self._accounts.update(event.account_id for event in usage.events)
         done = await store_lines(self._client, usage, self._staged)
         self.stored += done.stored
         self.duplicates += done.duplicates

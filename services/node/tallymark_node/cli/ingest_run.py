@@ -325,7 +325,7 @@ class IngestRun:
         if plan.mapping.metric is not None:
             warn_of_repeats(plan, request.manner, tally.metrics)
         if not self._has_warned:
-            warn_of_names(tally.confusable)
+            warn_of_names(tally.accounts)
         tell_of_repeats(repeats, plan.mapping.properties)
         seconds = (clock.monotonic_ns() - started) / 1e9
         with ignore_unread():
