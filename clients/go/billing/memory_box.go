@@ -68,7 +68,7 @@ func (m *memoryBox) close() (*UnsentError, error) {
 	left := &UnsentError{}
 	for _, one := range m.entries {
 		if one.isSettlement() {
-			left.Settlements = append(left.Settlements, queuedSettlement(one.text))
+			left.Settlements = append(left.Settlements, settlementIn(one.text).Settlement)
 		} else {
 			left.Events = append(left.Events, trackedEvent(one.text))
 		}

@@ -83,22 +83,27 @@ type Settlement struct {
 // The settlement goes into the queue of tracked events first. So it is also stored if the context has ended, as that of a request whose
 // reader has hung up, or if the server is away. The call returns ErrUnavailable then, and the client keeps trying until it is closed.
 func (c *Client) Settle(ctx context.Context, reservation Reservation, used map[string]string) error {
-	settlement := Settlement{reservation, used}
-	text, err := json.Marshal(struct {
-		Type string `json:"type"`
-		Settlement
-	}{"settlement", settlement})
+	settlement, now := Settlement{reservation, used}, time.Now()
+	text, err := json.Marshal(queuedSettlement{"settlement", settlement, now.UTC().Format(time.RFC3339Nano)})
 	if err != nil {
 		return err
 	}
-	return c.tracker.attempt(entry{text, time.Now()}, func() error {
+	return c.tracker.attempt(entry{text, now}, func() error {
 		_, err := c.send(ctx, newID(), http.MethodPost, settlePath, nil, settlement, nil)
 		return err
 	})
 }
 
-// queuedSettlement returns the settlement whose text Settle has made.
-func queuedSettlement(text []byte) (found Settlement) {
+// queuedSettlement is a settlement in the queue.
+type queuedSettlement struct {
+	Type string `json:"type"`
+	Settlement
+	// The whole seconds of a file's record would date the usage before a plan that began in that second.
+	CalledAt string `json:"called_at"`
+}
+
+// settlementIn returns the settlement whose text Settle has made.
+func settlementIn(text []byte) (found queuedSettlement) {
 	_ = json.Unmarshal(text, &found) // Settle has marshalled it, and a checksum has guarded it since
 	return found
 }

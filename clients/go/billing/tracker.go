@@ -490,12 +490,13 @@ func (t *tracker) sendEntries(entries []entry) (refused []refusedEntry, err erro
 }
 
 func (t *tracker) settle(ctx context.Context, one entry) error {
+	queued := settlementIn(one.text)
 	document := struct {
 		Settlement
 		Time string `json:"time,omitempty"`
-	}{Settlement: queuedSettlement(one.text)}
+	}{Settlement: queued.Settlement}
 	if time.Since(one.queued) > lateTime {
-		document.Time = one.queued.UTC().Format(time.RFC3339Nano)
+		document.Time = queued.CalledAt
 	}
 	ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
 	defer cancel()
@@ -542,7 +543,7 @@ func (t *tracker) keep(refused []refusedEntry, sending int64) bool {
 	for _, one := range refused {
 		if !one.isCurable {
 			final = append(final, refusedLine{Code: one.code, Message: one.detail, Event: one.text})
-		} else if !one.isSettlement() || len(queuedSettlement(one.text).Used) > 0 {
+		} else if !one.isSettlement() || len(settlementIn(one.text).Used) > 0 {
 			kept[one.code] = append(kept[one.code], one.entry)
 		}
 	}
@@ -567,7 +568,7 @@ func (t *tracker) refuse(refused []refusedEntry, from batch) {
 	for _, one := range refused {
 		refusal := Refusal{Code: one.code, Detail: one.detail, IsKept: isWritten && one.isCurable}
 		if one.isSettlement() {
-			settlement := queuedSettlement(one.text)
+			settlement := settlementIn(one.text).Settlement
 			refusal.Settlement = &settlement
 		} else {
 			refusal.Event = trackedEvent(one.text)

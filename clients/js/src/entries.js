@@ -46,10 +46,17 @@ export function eventText(event, id, isTimed = true) {
   return text;
 }
 
+/** Returns an errand as JSON. A settlement notes `called_at`: a file's whole seconds would date it before a plan that began in that second. */
 export function errandText(type, document) {
-  const text = JSON.stringify({ type, ...toDocument(document) });
+  const text = JSON.stringify({ type, ...toDocument(document), called_at: type === "settlement" ? timeText(Date.now()) : undefined });
   if (3 * text.length > EVENT_BYTES_MAX) throw invalid(`the ${type} has ${text.length} characters, far more than the server takes`);
   return text;
+}
+
+/** Returns the fields of an entry's request, with an errand's `type`. If `isLate`, a settlement without a time has that of its call. */
+export function requestOf(text, isLate) {
+  const { called_at: time, ...request } = JSON.parse(text);
+  return isLate && time ? { ...request, time: request.time ?? time } : request;
 }
 
 export const isErrand = ({ text }) => text.startsWith('{"type":');

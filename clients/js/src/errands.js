@@ -1,16 +1,16 @@
 // The requests that the errands of a queue stand for.
 
-import { timeText } from "./entries.js";
+import { requestOf } from "./entries.js";
 
-const LATE_MS = 2_000; // after which a settlement brings its own time, because an outage may span the end of a month. A file has whole seconds
+const LATE_MS = 2_000; // after which a settlement brings its own time, because an outage may span the end of a month
 
 /** Makes one attempt at each errand, by `send(method, path, document)`. Returns for each its error, or undefined. */
 export async function attemptErrands(entries, send) {
   let features;
   const attempt = async ({ text, queuedMs }) => {
-    const { type, ...document } = JSON.parse(text);
+    const { type, ...document } = requestOf(text, Date.now() - queuedMs > LATE_MS);
     if (type === "settlement") {
-      await send("POST", "/v1/reservations/settle", Date.now() - queuedMs > LATE_MS ? { time: timeText(queuedMs), ...document } : document);
+      await send("POST", "/v1/reservations/settle", document);
     } else if (type === "refund") {
       await send("POST", "/v1/take/refund", document);
     } else if (type === "share") {

@@ -1,5 +1,6 @@
 // Tracked events in memory, for a client without an outbox. The tracker uses it as it uses an `Outbox`.
 
+import { requestOf } from "./entries.js";
 import { IngestError, OutboxFullError } from "./errors.js";
 import { bytesOf, nextRequest } from "./queue.js";
 
@@ -54,7 +55,7 @@ export class MemoryBox {
 
   /** Gives the unsent events up. Returns an error that has them, if there are any. */
   close(cause) {
-    const entries = this.#entries.splice(0).map(({ text }) => JSON.parse(text));
+    const entries = this.#entries.splice(0).map(({ text }) => requestOf(text, true));
     const [events, errands] = [entries.filter(({ type }) => !type), entries.filter(({ type }) => type)];
     const message = `${events.length} tracked events${errands.length ? ` and ${errands.length} settlements or refunds` : ""} may not be stored: send them again`;
     return entries.length ? Object.assign(new IngestError(message, { events, code: "events_left", cause }), errands.length && { errands }) : undefined;

@@ -32,7 +32,7 @@ class _Settlement(msgspec.Struct, tag="settlement"):
     account: Account
     feature: str
     id: str
-    queued: int
+    called_at: str
     used: dict[str, Any] = {}
     properties: dict[str, str] = {}
     time: str | None = None
@@ -77,13 +77,13 @@ def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) ->
             entries.payload_of(event_of(document, schema, one.id), one.queued * SECOND_NS, None, one.id)
         )
     errand = _errand(line)
-    account, queued_ns = values.account(errand.account), errand.queued * SECOND_NS
+    account = values.account(errand.account)
     if isinstance(errand, _Refund):
-        return entries.Refund(queued_ns, account, errand.metric, errand.secret)
+        return entries.Refund(errand.queued * SECOND_NS, account, errand.metric, errand.secret)
     amounts = {code: values.number_of(value, schema_of(code).places) for code, value in errand.used.items()}
     used = [entries.Used(code, value, errand.properties) for code, value in amounts.items() if value]
     return entries.Settlement(
-        queued_ns,
+        to_ns(errand.called_at),
         account,
         errand.feature,
         errand.id,

@@ -132,6 +132,14 @@ TRACKING = {
     "a settlement outlasts an outage and its process": [
         START, step("hold"), AWAY, step("settle", gives="unavailable"), KILL, BACK, START, FLUSH, step("balance", gives=(30, 0)),
     ],
+    "a settlement from a file isn't dated before its call": [
+        START, step("hold"), AWAY, step("settle", gives="unavailable"), KILL, step("wait", seconds=2), BACK, START, FLUSH,
+        step("settlement_is_at_call", gives=True), step("balance", gives=(30, 0)),
+    ],
+    "a kept settlement isn't dated before its call": [
+        START, step("settle", metric="later", gives="refused"), CLOSE, step("wait", seconds=1), step("create_later"), step("resend", gives=(0, 1)),
+        step("settlement_is_at_call", metric="later", gives=True),
+    ],
     "a settlement that has waited has its own time, and can be repeated": [
         step("start", outbox=False), step("hold"), AWAY, step("settle", gives="unavailable"), step("wait", seconds=3), BACK, FLUSH,
         step("settlement_is_older", seconds=2.5, gives=True), step("settle", gives="stored"), step("balance", gives=(30, 0)), QUIET,
@@ -220,7 +228,7 @@ IN_CI = {
     "zeros are damage",
     "a file names its cluster, at any address",
     "a released file is for any cluster",
-    "a settlement outlasts an outage and its process",
+    "a settlement from a file isn't dated before its call",
     "a killed process's shares are released, and no others",
     "otherwise serves, logs and counts",
     "usage after a block's end counts",

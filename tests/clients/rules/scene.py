@@ -88,6 +88,7 @@ class Scene:
         self._is_mounted = False
         self._accepted = self._served = 0
         self._last_take = {}
+        self._settling_ms = range(0)  # the milliseconds during which the last `settle` ran
         self._admin = clusters["production"][1]
 
     async def run(self, steps):
@@ -198,7 +199,10 @@ class Scene:
         assert await self._ask("hold", account="acme")
 
     async def settle(self, metric="calls"):
-        return await self._ask("settle", account="acme", metric=metric)
+        began_ms = time.time_ns() // 10**6
+        outcome = await self._ask("settle", account="acme", metric=metric)
+        self._settling_ms = range(began_ms, time.time_ns() // 10**6 + 1)
+        return outcome
 
     async def enter(self):
         await self._ask("enter", account="acme")
@@ -267,8 +271,12 @@ class Scene:
     async def holds_share(self):
         return (await self.balance())[1] % 1_000 > 0
 
-    async def _events(self):
-        return [event async for event in self._admin.list_events("acme", 0, 2**62, metric_code="calls")]
+    async def _events(self, metric="calls"):
+        return [event async for event in self._admin.list_events("acme", 0, 2**62, metric_code=metric)]
+
+    async def settlement_is_at_call(self, metric="calls"):
+        (event,) = await self._events(metric)
+        return event.timestamp_ns // 10**6 in self._settling_ms
 
     async def settlement_is_older(self, seconds):
         (event,) = await self._events()
