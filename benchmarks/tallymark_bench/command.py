@@ -18,6 +18,7 @@ from tallymark_bench import alert_delivery, failover, kernels, large_archive, me
 from tallymark_bench.figures import Figure, Options
 from tallymark_bench.measured_cluster import LEASE_TTL_S
 from tallymark_bench.scenarios import COMPARED, SCENARIOS
+from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import SETTINGS
 from tallymark_runtime.system.loops import new_event_loop
 
@@ -317,6 +318,8 @@ def main(
     as_json: bool,
 ) -> None:
     """Measure this machine and print the performance table."""
+    if not IS_LINUX:
+        raise click.ClickException("the benchmarks read /proc, and need Linux")
     if settings and minutes is archive_events is trials is None:
         raise click.UsageError("--set is for --soak, --archive and --failover")
     if move_to is not None and archive_events is None:

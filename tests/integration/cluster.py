@@ -7,6 +7,7 @@ settings make rare events frequent: new log segments, checkpoints.
 
 import asyncio
 import contextlib
+import functools
 import random
 import shutil
 from collections import Counter
@@ -14,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 from processes import Etcd, Process, RoleProcess
-from server import own_host
+from server import own_host, own_port
 
 from tallymark import AsyncClient, Event, TallymarkError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest, StoreStatus
@@ -76,6 +77,7 @@ class Cluster:
     ) -> None:
         rest = Place(own_host()) if places is None else places[""]
         where = places or {}
+        port = functools.cache(own_port)
         self.folder = folder
         place = where.get("etcd", rest)
         self.etcd = Etcd(place.host, folder / "etcd", log=folder / "etcd.log", namespace=place.namespace)
@@ -83,7 +85,7 @@ class Cluster:
         self.prefix = DEFAULT_PREFIX  # of its keys in etcd
         self.coordinator = f"etcd://{self.etcd.address}"
         if embedded:
-            self.coordinator = f"tcp://{rest.host}:7101"
+            self.coordinator = f"tcp://{rest.host}:{port(7101)}"
         common: dict[str, object] = {
             "coordinator": self.coordinator,
             "partition_count": PARTITIONS,
@@ -100,7 +102,7 @@ class Cluster:
             store = Store(
                 "store",
                 name,
-                f"{place.host}:{7100 + number}",
+                f"{place.host}:{port(7100 + number)}",
                 log=folder / f"{name}.log",
                 settings=common
                 | STORE_SETTINGS
@@ -114,7 +116,7 @@ class Cluster:
             RoleProcess(
                 "ingest",
                 f"gateway-{number}",
-                f"{rest.host}:{7000 + number}",
+                f"{rest.host}:{port(7000 + number)}",
                 log=folder / f"gateway-{number}.log",
                 settings=common,
                 namespace=rest.namespace,
@@ -124,7 +126,7 @@ class Cluster:
         self.query = RoleProcess(
             "query",
             "query-1",
-            f"{rest.host}:7201",
+            f"{rest.host}:{port(7201)}",
             log=folder / "query-1.log",
             settings=common,
             namespace=rest.namespace,
@@ -133,7 +135,7 @@ class Cluster:
             RoleProcess(
                 "alerts",
                 f"alerts-{number}",
-                f"{rest.host}:{7300 + number}",
+                f"{rest.host}:{port(7300 + number)}",
                 log=folder / f"alerts-{number}.log",
                 settings=common,
                 namespace=rest.namespace,

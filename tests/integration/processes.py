@@ -15,7 +15,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+import psutil
 from ready_made import ReadyMade
+from server import own_port
+
+from tallymark_framing.system_calls import IS_LINUX
 
 READY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 30.0
@@ -25,6 +29,10 @@ POLL_SECONDS = 0.01
 
 def _is_halted(pid: int) -> bool:
     """Return whether all threads of a process are stopped, or the process has ended."""
+    if not IS_LINUX:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            return psutil.Process(pid).status() in {psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE}
+        return True
     try:
         threads = list(Path(f"/proc/{pid}/task").iterdir())
         # The state comes after the name, which is in brackets and may have any characters.
@@ -158,9 +166,9 @@ class Etcd(Process):
 
     def __init__(self, host: str, data: Path, *, log: Path, namespace: str = "") -> None:
         assert shutil.which("etcd"), "etcd isn't there: run `make etcd`"
-        self.host, self.port, self.data = host, 2379, data
+        self.host, self.port, self.data = host, own_port(2379), data
         self.address = f"{host}:{self.port}"
-        clients, peers = f"http://{self.address}", f"http://{host}:2380"
+        clients, peers = f"http://{self.address}", f"http://{host}:{own_port(2380)}"
         command = [
             "etcd",
             "--name",

@@ -7,7 +7,7 @@ from its first line in its own `__main__`.
 
 The nursery forks a **keeper** for each process, and the keeper forks the process itself, waits for its end and
 reports it. `ReadyMade` has the parts of `subprocess.Popen` that tests need. The nursery ends when the socket to this
-process closes.
+process closes. Where a process can't go on after a fork, `ReadyMade` starts a new interpreter.
 
 `test_cluster_cuts` and the tests of the command, of the README and of the examples start programs as a user does.
 """
@@ -31,11 +31,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tallymark_runtime.system.system_calls import CAN_FORK_WORKERS
+
 _REQUEST_BYTES_MAX = 64 * 1024  # a start's arguments and environment
 _FIRST_SECONDS_MAX = 60.0
 
 
-class ReadyMade:
+class _Forked:
     """A process started by the nursery.
 
     Args:
@@ -115,6 +117,18 @@ class ReadyMade:
         """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
+
+class _Spawned(subprocess.Popen):
+    """A process with a new interpreter, and the arguments of `_Forked`."""
+
+    def __init__(
+        self, command: Sequence[str], *, env: dict[str, str], stdout: int | None, stderr: int
+    ) -> None:
+        target = subprocess.PIPE if stdout is None else stdout
+        super().__init__(command, env=env, stdin=subprocess.DEVNULL, stdout=target, stderr=stderr, text=True)
+
+
+ReadyMade = _Forked if CAN_FORK_WORKERS else _Spawned
 
 _known: list[
     tuple[subprocess.Popen[bytes], socket.socket]

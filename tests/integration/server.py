@@ -1,7 +1,8 @@
 """A real `tallymark dev` process: started, killed, stopped, and asked through the store's own calls.
 
 It listens on a loopback address that only this test process uses, so its port stays free while it is down: other
-programs on 127.0.0.1 can't take the port, and a client can't connect to itself there.
+programs on 127.0.0.1 can't take the port, and a client can't connect to itself there. macOS has only 127.0.0.1, so there
+the ports are the test process's own.
 """
 
 import asyncio
@@ -10,12 +11,14 @@ import itertools
 import os
 import random
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
 
 from ready_made import ReadyMade
 
+from tallymark_framing.system_calls import IS_LINUX
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest, StoreStatus
 from tallymark_runtime.network.peer import PeerClient
@@ -34,12 +37,24 @@ ENVIRONMENT = {
 }
 
 _hosts = itertools.count()
+_ports = itertools.count()
 
 
 def own_host() -> str:
     """Return a loopback address that no other test process, and no other server of this process, uses."""
+    if not IS_LINUX:
+        return "127.0.0.1"
     pid = os.getpid()
     return f"127.{64 + (pid >> 14) % 128}.{(pid >> 6) % 256}.{1 + ((pid & 63) << 2 | next(_hosts) & 3) % 254}"
+
+
+def own_port(usual: int) -> int:
+    """Return a port for `own_host`: the usual one, or on a shared address a free one below those that the system hands out."""
+    while not IS_LINUX:
+        port = 10_000 + os.getpid() % 200 * 100 + next(_ports) % 100
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    return usual
 
 
 class Server:
@@ -54,13 +69,13 @@ class Server:
     def __init__(self, data: Path, *, log: Path, environment: dict[str, str] | None = None) -> None:
         self.data = data
         self.log = log
-        self.environment = ENVIRONMENT | (environment or {})
+        self.environment = ENVIRONMENT | {"TALLYMARK_API_PORT": str(own_port(7080))} | (environment or {})
         self.address = ""
         self.store = ""
         self.starts: list[float] = []
         self.recycled: set[int] = set()  # partitions whose log no longer begins at 0
         self._host = own_host()
-        self._port = 0
+        self._port = own_port(0)
         self._death = log.with_suffix(".death")
         self._process: ReadyMade | None = None
 

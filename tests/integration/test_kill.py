@@ -79,6 +79,15 @@ async def test_kill_under_load(server, seed):
 
 
 @pytest.mark.long
+async def test_25_kills_under_load(server):
+    """`make test-posix` also runs this test, with the portable system calls alone."""
+    async with Trial(server, 25).running() as trial:
+        for round_ in range(25):
+            await trial.die(trial.after_acknowledgements, riding=round_ % 3 == 2)
+        assert trial.load.failures, "some caller saw the server die"
+
+
+@pytest.mark.long
 async def test_kill_while_files_are_written(server):
     """A kill at any step of a checkpoint, or while a segment is prepared, loses no event."""
     files = [

@@ -4,14 +4,15 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
+import psutil
 import pytest
 from ready_made import ReadyMade
 
 SCRIPT = """
 import os, signal, sys
-print(__name__, os.getpid(), sys.argv[1:], sorted(os.environ), os.getcwd(), flush=True)
+# A new interpreter may set these two variables itself.
+print(__name__, os.getpid(), sys.argv[1:], sorted(set(os.environ) - {"LC_CTYPE", "__CF_USER_TEXT_ENCODING"}), os.getcwd(), flush=True)
 print("on standard error", file=sys.stderr)
 if sys.argv[1] == "wait":
     signal.pause()
@@ -69,4 +70,4 @@ def test_ready_made_begins_without_threads(begin):
     """No other thread runs in the process."""
     process = begin("wait")
     process.stdout.readline()
-    assert len(list(Path(f"/proc/{process.pid}/task").iterdir())) == 1
+    assert psutil.Process(process.pid).num_threads() == 1

@@ -8,15 +8,16 @@ import sys
 import pytest
 from _pytest.assertion import rewrite
 
-from tallymark_runtime.system import process
+from tallymark_runtime.system import process, system_calls
 
 from .tiers import is_left_out
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection(session):
-    """Load the test modules without a search for garbage, and treat memory as a server does: most tests run one."""
+    """Load the test modules without a search for garbage, and treat memory and files as a server does: most tests run one."""
     process.tune_memory()
+    system_calls.allow_most_open_files()
     gc.disable()
     try:
         rewrite_for_all(session.config)

@@ -15,7 +15,7 @@ IDLE_TIMEOUT_S = 3 * 3_600  # longer than all other tests together
 
 
 def pytest_itemcollected(item):
-    is_idle = os.sched_getscheduler(0) == os.SCHED_IDLE
+    is_idle = hasattr(os, "SCHED_IDLE") and os.sched_getscheduler(0) == os.SCHED_IDLE
     item.add_marker(pytest.mark.timeout(IDLE_TIMEOUT_S if is_idle else 2 * PROCESSOR_SECONDS_MAX))
 
 

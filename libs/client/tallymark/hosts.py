@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import contextlib
 import gc
-import mmap
 import os
 import signal
 import sys
@@ -19,9 +17,10 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Protocol, TypeVar
 
+from tallymark_framing.system_calls import page_wiped_on_fork
+
 T = TypeVar("T")
 
-_MADV_WIPEONFORK: Final = 18  # of Linux; the module `mmap` doesn't name it
 _COLLECTION_SPACING: Final = 100  # `collect_garbage` starts again after this many times its duration
 
 
@@ -174,13 +173,11 @@ class _PidMark:
 
 def new_fork_mark() -> ForkMark:
     """Return a mark of this process. On Linux it is memory that a child gets zeroed, because `getpid` would add an eighth to each `track`."""
-    if sys.platform == "linux":
-        page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
-        with contextlib.suppress(OSError):
-            page.madvise(_MADV_WIPEONFORK)
-            page[0] = 1
-            return page
-    return _PidMark()
+    page = page_wiped_on_fork()
+    if page is None:
+        return _PidMark()
+    page[0] = 1
+    return page
 
 
 class _Process:

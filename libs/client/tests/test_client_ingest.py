@@ -24,6 +24,7 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark.events import sender
+from tallymark_framing.system_calls import IS_LINUX
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.values.identifiers import partition_of
@@ -684,7 +685,8 @@ async def test_first_sent_counts_time_asleep(client, gateway, monkeypatch):
     await client.ingest(events(1))
     slept_ns = 20 * 60 * 10**9
     clock_ns = client._gateways._clock_ns
-    assert clock_ns.args == (time.CLOCK_BOOTTIME,)  # the clock that goes on while the machine sleeps
+    # The clock that goes on while the machine sleeps.
+    assert clock_ns.args == (time.CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC,)
     monkeypatch.setattr(client._gateways, "_clock_ns", lambda: clock_ns() + slept_ns)
     await client.ingest(events(2))
     first, second = (fake.FakeChunk(data).first_sent_ns for data, _, _ in gateway.cluster.first.values())

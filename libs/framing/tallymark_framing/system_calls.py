@@ -1,13 +1,16 @@
 """The calls that differ between operating systems and that the SDK needs as well as the servers.
 
 Each name is Linux's call where this Python has it, and otherwise a portable call with the same guarantee. The choice is made once, at
-import, so a caller pays nothing for it.
+import, so a caller pays nothing for it. `tallymark_runtime.system.system_calls` has the calls of the servers alone.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import mmap
 import os
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -21,6 +24,9 @@ except ImportError:  # Windows
 else:
     _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)
 
+IS_LINUX: Final[bool] = sys.platform == "linux"
+IS_MACOS: Final[bool] = sys.platform == "darwin"
+
 # Linux's CLOCK_MONOTONIC stands still while the machine sleeps. That of macOS goes on, unlike `time.monotonic` there.
 _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 boot_ns: Final[Callable[[], int]] = (
@@ -32,6 +38,7 @@ FSYNC_IS_DURABLE: Final = _FULL_SYNC is None
 """False on macOS, where `fsync` and its relatives leave the bytes in the drive's cache: see fsync(2) there."""
 
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+_MADV_WIPEONFORK: Final = 18  # of Linux; the module `mmap` doesn't name it
 
 
 def sync_file(descriptor: int) -> None:
@@ -55,3 +62,13 @@ def sync_folder(folder: Path) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def page_wiped_on_fork() -> mmap.mmap | None:
+    """Return a page of memory that the child of a fork gets zeroed; None where the system has no such pages."""
+    if IS_LINUX:
+        page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
+        with contextlib.suppress(OSError):
+            page.madvise(_MADV_WIPEONFORK)
+            return page
+    return None

@@ -124,7 +124,7 @@ class EtcdMember:
         """Stop the process by SIGSTOP. It keeps its connections, accepts new ones, and answers nothing."""
         self.process.send_signal(signal.SIGSTOP)
         # The signal stops one thread after the other. A request may still be answered until all threads have stopped.
-        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        os.waitpid(self.process.pid, os.WUNTRACED)
 
     def resume(self):
         """Let the stopped process go on."""

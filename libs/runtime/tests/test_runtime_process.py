@@ -11,25 +11,26 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (min(256, hard), hard))
 from tallymark_runtime.system.process import tune
 tune()
 soft, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-assert (soft, most) == (hard, hard), (soft, most, hard)
+assert (soft, most) == (10_240 if hard == resource.RLIM_INFINITY else hard, hard), (soft, most, hard)
 """
 
 KEPT = """
-import sys
-from pathlib import Path
-from tallymark_runtime.system.process import release_memory, tune
+import psutil
+from tallymark_framing.system_calls import IS_LINUX
+from tallymark_runtime.system.process import tune
+from tallymark_runtime.system.system_calls import release_memory
 
 def resident():
-    return int(Path("/proc/self/statm").read_text().split()[1])
+    return psutil.Process().memory_info().rss // 4_096
 
 tune()
 before = resident()
 pieces = [b"x" * 100_000 for _ in range(500)]
 last = b"y" * 100_000  # keeps the heap from shrinking by itself
 del pieces
-assert resident() > before + 10_000, "it is kept"
+assert resident() > before + 10_000 or not IS_LINUX, "glibc keeps it"
 release_memory()
-assert resident() < before + 2_000 or sys.platform != "linux"
+assert resident() < before + 2_000 or not IS_LINUX
 """
 
 

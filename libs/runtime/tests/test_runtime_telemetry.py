@@ -8,6 +8,7 @@ import logging
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tallymark_framing.system_calls import IS_LINUX
 from tallymark_protocol.errors import ErrorCode, NotFoundError, Reason, UnavailableError
 from tallymark_runtime.coordinator.counted import CountedCoordinator
 from tallymark_runtime.coordinator.local import MemoryCoordinator
@@ -114,9 +115,10 @@ def test_a_scrape_has_the_figures_of_all_sources():
 
 
 def test_a_scrape_has_the_figures_of_the_process():
-    """Memory, processor time and open files have their usual names."""
+    """Memory, processor time and open files have their usual names. Prometheus's client reads them only on Linux."""
     names = {name for name, _ in _samples(_telemetry(), "process_")}
-    assert {"process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds"} <= names
+    usual = {"process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds"}
+    assert usual <= names if IS_LINUX else not names
 
 
 def test_roles_of_one_process_share_telemetry_families():

@@ -219,11 +219,12 @@ async def test_one_keys_subscribers_leave_room_for_anothers(node, keys):
 
 
 async def test_a_key_has_one_file_read_at_a_time_and_cant_fill_the_queue(monkeypatch):
-    def forked(*_):
+    def process(*_):
         talk, theirs = socket.socketpair()
-        return talk, theirs.detach()
+        theirs.close()
+        return contextlib.nullcontext(talk)
 
-    monkeypatch.setattr(FileReaders, "_forked", forked)
+    monkeypatch.setattr(FileReaders, "_process", process)
     readers, reading, done = FileReaders(), asyncio.Queue(), asyncio.Event()
 
     async def read(name):

@@ -11,6 +11,7 @@ import pytest
 
 from tallymark import AsyncClient
 from tallymark_api import limits
+from tallymark_runtime.system.system_calls import CAN_FORK_WORKERS
 
 pytestmark = pytest.mark.ci
 
@@ -25,7 +26,9 @@ def readers():
     programs = [
         child for child in psutil.Process().children() if "tallymark_api.uploads.worker" in child.cmdline()
     ]
-    return [process for program in programs for process in program.children()]
+    return (
+        [process for program in programs for process in program.children()] if CAN_FORK_WORKERS else programs
+    )
 
 
 def wait_until(holds):

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import io
 import os
 import select
-import signal
 import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
 from tallymark_files.streams.compression import HEAD_BYTES, SourceFile, opened
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_runtime.system.system_calls import may_have_writer, read_at
 
 PAUSE_SECONDS: Final = 0.2  # after so long without input, the rows so far are sent
 _FIRST_LINES: Final = 2  # a header and a row, by which the columns are recognised
@@ -26,28 +24,49 @@ _FIRST_LINES: Final = 2  # a header and a row, by which the columns are recognis
 class RegularFile(SourceFile):
     """A file on disk."""
 
-    def __init__(self, path: str) -> None:
-        super().__init__(path, partial(opened, path), os.stat(path).st_size)  # noqa: PTH116
+    def __init__(self, name: str, descriptor: int | None = None) -> None:
+        if descriptor is None:
+            super().__init__(name, partial(opened, name), os.stat(name).st_size)  # noqa: PTH116
+        else:
+            size = os.fstat(descriptor).st_size
+            super().__init__(name, lambda: io.BufferedReader(_OwnPosition(descriptor)), size)
 
     def may_be_cut(self) -> bool:
         """Return whether a process has the file open for writing."""
         with self._opener() as raw:
-            return _is_written(raw.fileno())
+            return may_have_writer(raw.fileno())
 
 
-def _is_written(descriptor: int) -> bool:
-    try:
-        # If another process opens the file for writing now, this one gets this signal, which does nothing.
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-        # Linux grants a read lease only if no process has the file open for writing.
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except AttributeError:
-        return False  # other systems can't tell
-    except OSError as error:
-        # EACCES: the file belongs to another user, who may be writing to it. Other errors: such files have no leases.
-        return error.errno in {errno.EAGAIN, errno.EACCES}
-    return False
+class _OwnPosition(io.RawIOBase):
+    """Reads an open file from a position of its own. On macOS all who open `/dev/fd/0` share one position."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._position = 0
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        if whence == os.SEEK_CUR:
+            offset += self._position
+        elif whence == os.SEEK_END:
+            offset += os.fstat(self._descriptor).st_size
+        if offset < 0:
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        self._position = offset
+        return offset
+
+    def readinto(self, buffer: Any) -> int:
+        count = read_at(self._descriptor, [buffer], self._position)
+        self._position += count
+        return count
 
 
 class Pipe(SourceFile):
@@ -131,19 +150,16 @@ def input_file(name: str) -> SourceFile:
             descriptor = sys.stdin.buffer.fileno()
         except (OSError, ValueError):  # there is no file of the operating system behind it
             return SourceFile.of_bytes(name, sys.stdin.buffer.read())
-        path = Path(f"/proc/self/fd/{descriptor}")
-        if (
-            stat.S_ISREG(os.fstat(descriptor).st_mode)
-            and not os.lseek(descriptor, 0, os.SEEK_CUR)
-            and path.exists()
-        ):
-            return RegularFile(str(path))
+        if stat.S_ISREG(os.fstat(descriptor).st_mode) and not os.lseek(descriptor, 0, os.SEEK_CUR):
+            return RegularFile(name, descriptor)
         return Pipe(name, descriptor)
     try:
         mode = os.stat(name).st_mode  # noqa: PTH116
         if stat.S_ISDIR(mode):
             raise InvalidRequestError(f"{name} is a folder: name a file in it")
         if stat.S_ISREG(mode):
+            if name.startswith(("/dev/fd/", "/dev/stdin")):
+                return RegularFile(name, os.open(name, os.O_RDONLY))
             with open(name, "rb"):
                 return RegularFile(name)
         return Pipe(name, os.open(name, os.O_RDONLY))

@@ -20,8 +20,9 @@ from tallymark_node.cli.launcher import run_server, until
 from tallymark_node.dev import roles_running
 from tallymark_node.supervisor import DRAINED, READY, WorkerSpec
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.system.process import end_with, settle
+from tallymark_runtime.system.process import settle
 from tallymark_runtime.system.randomness import new_random
+from tallymark_runtime.system.system_calls import end_with
 
 
 async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:

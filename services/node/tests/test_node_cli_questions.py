@@ -4,8 +4,8 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
+import psutil
 import pytest
 
 pytestmark = pytest.mark.ci
@@ -17,7 +17,7 @@ COMMAND = "import os; os.open(os.ttyname(0), os.O_RDWR); from tallymark_node.mai
 
 def is_waiting(number):
     """Return whether a process waits for an answer: a signal before that is noticed with the next key only."""
-    return Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()[0] == "S"
+    return psutil.Process(number).status() == psutil.STATUS_SLEEPING
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,25 @@ def test_the_last_line_of_a_growing_file_may_be_cut_off(tmp_path, monkeypatch):
         raise PermissionError(errno.EACCES, "somebody else's")
 
     monkeypatch.setattr(fcntl, "fcntl", refuse)
+    monkeypatch.setattr(os, "geteuid", lambda: path.stat().st_uid + 1)
     assert file.may_be_cut()
+
+
+@pytest.mark.parametrize("name", ["-", "/dev/fd/{}"])
+def test_readers_of_a_redirected_file_have_positions_of_their_own(tmp_path, monkeypatch, name):
+    """A file is searched while it is read, and Parquet is read from its end."""
+    path = tmp_path / "usage.csv"
+    path.write_bytes(data := bytes(range(256)) * 100)
+    with path.open() as redirected:
+        monkeypatch.setattr("sys.stdin", redirected)
+        file = input_file(name.format(redirected.fileno()))
+        with file.open() as first:
+            start = first.read(10)
+            with file.open() as second:
+                second.seek(-3, os.SEEK_END)
+                assert (second.read(), second.tell()) == (data[-3:], file.size)
+            assert start + first.read() == data
+        assert not file.may_be_cut()
 
 
 def test_a_pipe_gives_out_the_rows_that_are_there():

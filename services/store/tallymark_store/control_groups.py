@@ -8,7 +8,9 @@ each kind of resource. See cgroups(7).
 from __future__ import annotations
 
 import re
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
+
+from tallymark_runtime.system.system_calls import process_facts
 
 _V2_FILES = ("memory.max", "memory.high")  # above the second limit the kernel slows a process down to a crawl
 _V1_FILES = ("memory.limit_in_bytes",)
@@ -62,10 +64,4 @@ def _unescaped(path: str) -> str:
 
 def own_memory_limit_files() -> list[str]:
     """Return the files that may limit this process's memory; none where there are no control groups."""
-    try:
-        return memory_limit_files(
-            Path("/proc/self/cgroup").read_text(encoding="utf-8", errors="replace"),
-            Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace"),
-        )
-    except OSError:
-        return []
+    return memory_limit_files(process_facts("cgroup"), process_facts("mountinfo"))

@@ -21,7 +21,8 @@ from weakref import WeakValueDictionary
 
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.time_slices import SLICE_S, Scheduler, SlicedCoroutine, TimeSlice, Work
-from tallymark_runtime.system.process import open_files_max, release_memory
+from tallymark_runtime.system.process import open_files_max
+from tallymark_runtime.system.system_calls import release_memory
 
 _log = logging.getLogger(__name__)
 

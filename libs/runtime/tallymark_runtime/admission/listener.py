@@ -131,7 +131,8 @@ class Listener:
             self._handshakes.add(connection.handshake)
 
     async def _shake_hands(self, connection: AdmittedConnection, accepted: socket.socket) -> None:
-        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with contextlib.suppress(OSError):  # macOS refuses options once the client has reset the connection
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._tls:
             await self._wait_for_hello(connection, accepted)
         if self._setup_s:

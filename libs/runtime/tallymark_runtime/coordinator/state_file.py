@@ -36,6 +36,7 @@ from typing import Final
 import google_crc32c
 import msgspec
 
+from tallymark_framing.system_calls import sync_file
 from tallymark_protocol.errors import RemoteProtocolError, ServerError, UnavailableError
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.coordinator.state import ITEM_BYTES, Image
@@ -276,7 +277,7 @@ def _write_file(path: Path, data: bytes) -> None:
         while view:
             view = view[os.write(descriptor, view) :]
         os.ftruncate(descriptor, len(data))
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -286,7 +287,7 @@ def _open_folder(folder: Path) -> int:
 
 
 def _sync_folder(descriptor: int) -> None:
-    os.fsync(descriptor)
+    sync_file(descriptor)
 
 
 def _make_marker(folder: Path) -> None:

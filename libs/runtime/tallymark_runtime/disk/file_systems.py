@@ -3,7 +3,7 @@
 Most file systems overwrite in place: once a file is filled, it can always be rewritten, however full the disk is. A
 copy-on-write file system first writes the new bytes elsewhere. If zero blocks take no space, a zero-filled file also reserves
 none. An overwrite can therefore fail for lack of space. btrfs and ZFS reserve the space at write time, so the write fails
-rather than the following sync.
+rather than the following sync. On macOS every disk counts as copy-on-write, as APFS is.
 
 The btrfs attribute that disables copy-on-write for a file (`chattr +C`) makes this worse. btrfs then reserves no space, but
 must still copy a block that is overwritten after a snapshot, so the sync fails.
@@ -12,7 +12,9 @@ must still copy a block that is overwritten after a snapshot, so the sync fails.
 from __future__ import annotations
 
 import os
-from pathlib import Path
+
+from tallymark_framing.system_calls import IS_MACOS
+from tallymark_runtime.system.system_calls import process_facts
 
 _COPY_ON_WRITE = frozenset({"btrfs", "zfs", "bcachefs"})
 _known: dict[int, bool] = {}  # by device; a device in use keeps its file system
@@ -38,10 +40,6 @@ def overwrites_take_room(descriptor: int) -> bool:
     device = os.fstat(descriptor).st_dev
     known = _known.get(device)
     if known is None:
-        try:
-            fdinfo = Path(f"/proc/self/fdinfo/{descriptor}").read_text(encoding="utf-8")
-            mountinfo = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace")
-        except OSError:
-            return False  # the system has no /proc
-        known = _known[device] = file_system_of(fdinfo, mountinfo) in _COPY_ON_WRITE
+        found = file_system_of(process_facts(f"fdinfo/{descriptor}"), process_facts("mountinfo"))
+        known = _known[device] = found in _COPY_ON_WRITE or IS_MACOS
     return known

@@ -2,29 +2,22 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import mmap
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
+from tallymark_framing.system_calls import sync_folder
 from tallymark_runtime.disk.file_systems import overwrites_take_room
 from tallymark_runtime.disk.port import ByteArray, BytesLike, DiskError, DiskFullError, mapped, raise_error
+from tallymark_runtime.system.system_calls import SYNCED_WRITE, has_name, read_at, sync_data, write_at
 
-IOV_MAX = 1_000  # buffers in one pwritev; Linux allows 1,024
-_AT_EMPTY_PATH: Final = 0x1000  # of the file that the descriptor stands for
-_STATX_NLINK: Final = 0x4
-_NLINK_WORD: Final = 4  # of 32 bits, in the struct
-_Status: Final = ctypes.c_uint32 * 64
-
-
-# None where the C library has no such function.
-_statx: Final[Callable[..., int] | None] = getattr(ctypes.CDLL(None), "statx", None)
+IOV_MAX = 1_000  # buffers in one write; Linux allows 1,024
 
 
 class RealFile:
@@ -52,21 +45,22 @@ class RealFile:
     def write_sync(self, position: int, parts: Sequence[BytesLike]) -> None:
         """Write `parts` durably.
 
-        RWF_DSYNC does the write and its sync in one system call, so a thread that does nothing else releases the
+        `SYNCED_WRITE` does the write and its sync in one system call, so a thread that does nothing else releases the
         interpreter lock once instead of twice. It doesn't tell which of the two has failed. So if a lack of room is
-        likely, and may pass, there are two calls.
+        likely, and may pass, there are two calls, as on a system without that flag.
         """
         if self._takes_room is None:
             with mapped("stat", self._name):
                 self._takes_room = overwrites_take_room(self._descriptor)
         takes_room = self._takes_room
+        flags = 0 if takes_room else SYNCED_WRITE
         try:
-            self._write(position, parts, 0 if takes_room else os.RWF_DSYNC)
+            self._write(position, parts, flags)
         except DiskFullError as error:
             if takes_room:
                 raise
             raise DiskError(error.operation, error.name, error.errno) from error
-        if takes_room:
+        if not flags:
             try:
                 self.sync()
             except DiskFullError as error:
@@ -86,11 +80,11 @@ class RealFile:
             for first in range(0, len(parts), IOV_MAX):
                 batch: Sequence[Any] = parts[first : first + IOV_MAX]
                 total = sum(map(len, batch))
-                written = os.pwritev(self._descriptor, batch, position, flags)
+                written = write_at(self._descriptor, batch, position, flags)
                 position += written
-                while written < total:  # rare: a signal, or the kernel's limit of 2 GiB a call
+                while written < total:  # rare: a signal, or more bytes than one call takes
                     rest = _skip(batch, written)
-                    step = os.pwritev(self._descriptor, rest, position, flags)
+                    step = write_at(self._descriptor, rest, position, flags)
                     position += step
                     written += step
         except OSError as error:
@@ -99,7 +93,7 @@ class RealFile:
     def sync(self) -> None:
         """Make the content written so far durable."""
         with mapped("sync", self._name):
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
 
     def truncate(self, size: int) -> None:
         """Cut or extend the file."""
@@ -113,7 +107,7 @@ class RealFile:
             data = np.empty(length, np.uint8)
             done = 0
             while done < length:
-                step = os.preadv(self._descriptor, [data[done:].data], position + done)
+                step = read_at(self._descriptor, [data[done:].data], position + done)
                 if step == 0:
                     break  # another process has cut the file
                 done += step
@@ -160,7 +154,7 @@ class RealDisk:
             missing = [folder for folder in (root, *root.parents) if not folder.exists()]
             root.mkdir(parents=True, exist_ok=True)
             for folder in missing:
-                _sync_folder(folder.parent)
+                sync_folder(folder.parent)
 
     def at(self, folder: str) -> RealDisk:
         """Return the port for a folder inside this one."""
@@ -196,7 +190,7 @@ class RealDisk:
     def sync_dir(self) -> None:
         """Make creations, renames and removals durable."""
         with mapped("sync", str(self._root)):
-            _sync_folder(self._root)
+            sync_folder(self._root)
 
     def free_bytes(self) -> int:
         """Return how many bytes can still be written."""
@@ -231,27 +225,3 @@ class RealDisk:
         if self._lock_descriptor >= 0:
             descriptor, self._lock_descriptor = self._lock_descriptor, -1
             os.close(descriptor)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def has_name(descriptor: int) -> bool:
-    """Return whether an open file is in some folder.
-
-    `os.fstat` reads a file's times, too. Since Linux 6.13 the next write then notes new times, and its sync takes 70 µs longer: half
-    as long again. `statx` reads what it is asked for.
-
-    Raises:
-        OSError: the operating system doesn't tell it.
-    """
-    if _statx is not None:
-        status = _Status()
-        if _statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_NLINK, status) == 0:
-            return status[_NLINK_WORD] > 0
-    return os.fstat(descriptor).st_nlink > 0  # an old kernel, or one that forbids the call

@@ -20,6 +20,7 @@ from typing import Final, Literal, NamedTuple
 
 from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.system_calls import open_scheduler_figures
 
 TICK_NS: Final = 5_000_000
 STALL_NS: Final = 10_000_000  # a tick that is so late is a stall
@@ -85,8 +86,8 @@ class StallWatch:
     def watching(self) -> Iterator[None]:
         """Run the timer and the thread."""
         with contextlib.ExitStack() as ends:
-            with contextlib.suppress(OSError):  # only Linux has it
-                self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+            self._schedstat = open_scheduler_figures()
+            if self._schedstat is not None:
                 ends.callback(os.close, self._schedstat)
             gc.callbacks.append(self._on_collection)
             ends.callback(gc.callbacks.remove, self._on_collection)

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from tallymark_framing.system_calls import sync_file, sync_folder
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.system.randomness import secret_bytes
 
@@ -168,13 +169,13 @@ class _FolderWriter:
     def commit(self) -> None:
         try:
             self._file.flush()
-            os.fsync(self._file.fileno())
+            sync_file(self._file.fileno())
             self._file.close()
             self._temporary.replace(self._path)
         except BaseException:
             self.abort()
             raise
-        _sync_folder(self._path.parent)
+        sync_folder(self._path.parent)
 
     def abort(self) -> None:
         self._temporary.unlink(missing_ok=True)  # first: on a full disk closing fails
@@ -192,15 +193,7 @@ def _make_folders(path: Path) -> None:
     for folder in reversed([path, *path.parents]):
         if not folder.exists():
             folder.mkdir(exist_ok=True)
-            _sync_folder(folder.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+            sync_folder(folder.parent)
 
 
 class MemoryTarget:

@@ -1,4 +1,4 @@
-"""Tunes the interpreter and the C library for server processes, and ties a process's lifetime to a pipe.
+"""Tunes the interpreter and the C library for server processes.
 
 `tune` is called once, before anything else runs.
 
@@ -20,22 +20,16 @@ a disk failure under a mapped file) prints each thread's stack to standard error
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import faulthandler
-import fcntl
 import gc
-import os
 import resource
-import select
-import signal
 import sys
+
+from tallymark_runtime.system import system_calls
 
 SWITCH_INTERVAL_S = 0.0005
 GC_THRESHOLDS = (20_000, 20, 50)  # allocations between collections of the youngest objects, and so on
 KEEP_BYTES = 256 * 1024 * 1024  # freed memory that is kept for the next batch
-_M_TRIM_THRESHOLD = -1  # of glibc's malloc.h
-_M_TOP_PAD = -2
-_M_MMAP_THRESHOLD = -3
 _TOP_PAD_BYTES = 16 * 1024 * 1024
 
 
@@ -43,11 +37,7 @@ def tune() -> None:
     """Apply all settings but `settle`."""
     with contextlib.suppress(RuntimeError, OSError, ValueError, AttributeError):  # stderr may be closed
         faulthandler.enable()
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(
-        ValueError, OSError
-    ):  # some systems refuse a soft limit as high as their hard limit
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    system_calls.allow_most_open_files()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     tune_memory()
 
@@ -59,36 +49,12 @@ def open_files_max() -> int:
 
 
 def tune_memory() -> None:
-    """Apply the settings of the garbage collector and of `malloc`; a C library without `mallopt` keeps its own."""
+    """Apply the settings of the garbage collector and of `malloc`."""
     gc.set_threshold(*GC_THRESHOLDS)
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is None:
-        return
-    mallopt(_M_MMAP_THRESHOLD, KEEP_BYTES)
-    mallopt(_M_TRIM_THRESHOLD, KEEP_BYTES)
-    mallopt(_M_TOP_PAD, _TOP_PAD_BYTES)
-
-
-def release_memory() -> None:
-    """Give freed memory back that KEEP_BYTES keeps, after work that took much of it.
-
-    The next batches pay for fresh pages. On a C library without `malloc_trim` nothing happens.
-    """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)
+    system_calls.keep_freed_memory(KEEP_BYTES, pad_bytes=_TOP_PAD_BYTES)
 
 
 def settle() -> None:
     """Have the garbage collector skip all present objects. Call this once, when the server is ready."""
     gc.collect()
     gc.freeze()
-
-
-def end_with(pipe: int) -> None:
-    """Have the system end this process when the other end of a pipe is closed, whatever the process does then."""
-    signal.signal(signal.SIGIO, signal.SIG_DFL)
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
-    if select.select([pipe], [], [], 0)[0]:  # it was closed before
-        os._exit(1)

@@ -1,13 +1,12 @@
 """Recognises, previews or loads an uploaded usage file, as the command `tallymark ingest` does.
 
-`serve` runs in a separate process, which `worker` forks.
+`serve` runs in a separate process, which `worker` starts.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-import resource
 import socket
 import traceback
 from collections.abc import Collection, Mapping
@@ -68,6 +67,7 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkE
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_runtime.network.tls import CertificateFiles, node_context
 from tallymark_runtime.system.clock import RealClock
+from tallymark_runtime.system.system_calls import peak_memory_bytes
 
 # Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request in flight.
 _IN_FLIGHT: Final = 1
@@ -97,8 +97,11 @@ class _Refused:
             self.rows.append(row)
 
 
-def serve(server: socket.socket) -> None:
-    """Read one file for the server, and load it if the server says so. Blocks until then."""
+def serve(server: socket.socket, memory_bytes: int) -> None:
+    """Read one file for the server, and load it if the server says so. Blocks until then.
+
+    `memory_bytes` is the limit of this process.
+    """
     with server.makefile("rb") as messages:
         wanted = _next(messages)
         if wanted is None:
@@ -107,14 +110,14 @@ def serve(server: socket.socket) -> None:
             read = _read(messages.read(wanted.size), wanted)
             answer: Message = _found(read, wanted)
         except Exception as error:
-            answer = _failed(error)
+            answer = _failed(error, memory_bytes)
         server.sendall(encoded(answer))
         if isinstance(answer, Failed) or (order := _next(messages)) is None:
             return
         try:
             answer = asyncio.run(_store(read, wanted.params, order))
         except Exception as error:
-            answer = _failed(error)
+            answer = _failed(error, memory_bytes)
         server.sendall(encoded(answer))
 
 
@@ -124,7 +127,7 @@ def _next(messages: BinaryIO) -> Any:
     return decoded(messages.read(*LENGTH.unpack(head))) if len(head) == LENGTH.size else None
 
 
-def _failed(error: Exception) -> Failed:
+def _failed(error: Exception, memory_bytes: int) -> Failed:
     """Return why a file can't be read or stored."""
     if isinstance(error, UnclearError):
         return Failed(_question(error))
@@ -136,7 +139,8 @@ def _failed(error: Exception) -> Failed:
         if error.code == ErrorCode.TOO_LARGE:
             found = problem(413, found.code, f"{found.detail}: load it with `tallymark ingest`").problem
         return Failed(found)
-    if isinstance(error, MemoryError) or _is_full():
+    # Near the limit of memory, libraries end with errors of all kinds.
+    if isinstance(error, MemoryError) or peak_memory_bytes() > _FULL * memory_bytes:
         return Failed(
             problem(
                 413, "too_large", "reading the file takes too much memory: load it with `tallymark ingest`"
@@ -144,13 +148,6 @@ def _failed(error: Exception) -> Failed:
         )
     trace = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
     return Failed(problem(500, "internal", "the server failed: its log says why").problem, trace)
-
-
-def _is_full() -> bool:
-    """Return whether this process has come near its limit of memory. Libraries end there with errors of all kinds."""
-    most, _ = resource.getrlimit(resource.RLIMIT_DATA)
-    taken = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-    return most != resource.RLIM_INFINITY and taken > _FULL * most
 
 
 def _found(read: _Read | CloudFile, wanted: FileToRead) -> FileRead:

@@ -7,32 +7,38 @@ forks for each file.
 DESCRIPTOR is a socket. For each file the server sends one byte, the number of pool slots that the file takes, with two
 descriptors: a socket for the messages about the file, and the read end of a pipe. When the server closes the other end of the
 pipe, or exits, the operating system kills the process, whatever it is doing.
+
+Where workers can't be forked, the server starts the program for each file, with the number of slots and the two descriptors as its
+arguments.
 """
 
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import resource
 import signal
 import socket
 import sys
+from typing import NoReturn
 
 from tallymark_api import limits
-from tallymark_runtime.system.process import end_with
+from tallymark_runtime.system import system_calls
 
 _NICE = 10  # the server and its log come first
 
 
 def main() -> None:
-    """Fork for each file, until the server closes the socket."""
+    """Read the file that the arguments name, or fork for each file until the server closes the socket."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the server, which closes the socket
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how a process has ended
     os.nice(_NICE)
-    from tallymark_api.uploads.usage_files import serve
-
+    importlib.import_module("tallymark_api.uploads.usage_files")
     gc.collect()
     gc.freeze()
+    if not system_calls.CAN_FORK_WORKERS:
+        _read_file(*map(int, sys.argv[1:]))
     control = socket.socket(fileno=int(sys.argv[1]))
     while True:
         message, descriptors, _, _ = socket.recv_fds(control, 1, 2)
@@ -40,25 +46,21 @@ def main() -> None:
             return
         if os.fork() == 0:
             control.close()
-            talk, life = descriptors
-            end_with(life)
-            _limit(message[0])
-            serve(socket.socket(fileno=talk))
-            os._exit(0)
+            _read_file(message[0], *descriptors)
         for descriptor in descriptors:
             os.close(descriptor)
 
 
-def _limit(places: int) -> None:
-    """Limit this process's memory, by the places that its file takes, and its time on the processor."""
-    for kind, wanted in (
-        (resource.RLIMIT_DATA, places * limits.FILE_MEMORY_BYTES),
-        (resource.RLIMIT_CPU, limits.FILE_PROCESSOR_SECONDS),
-        (resource.RLIMIT_CORE, 0),
-    ):
-        _, most = resource.getrlimit(kind)
-        found = wanted if most == resource.RLIM_INFINITY else min(wanted, most)
-        resource.setrlimit(kind, (found, found))
+def _read_file(places: int, talk: int, life: int) -> NoReturn:
+    """Read a file, with memory by the places that it takes, and limited time on the processor."""
+    from tallymark_api.uploads.usage_files import serve
+
+    system_calls.end_with(life)
+    system_calls.lower_limit(resource.RLIMIT_CPU, limits.FILE_PROCESSOR_SECONDS)
+    system_calls.lower_limit(resource.RLIMIT_CORE, 0)
+    memory_bytes = system_calls.limit_memory(places * limits.FILE_MEMORY_BYTES)
+    serve(socket.socket(fileno=talk), memory_bytes)
+    os._exit(0)
 
 
 if __name__ == "__main__":

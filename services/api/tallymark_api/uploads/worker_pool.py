@@ -12,7 +12,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any, Final
 
 from tallymark_api import limits
@@ -22,6 +22,7 @@ from tallymark_protocol.errors import BackpressureError, UnavailableError
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.admission.quotas import Quota
+from tallymark_runtime.system.system_calls import CAN_FORK_WORKERS
 
 _log = logging.getLogger(__name__)
 
@@ -75,6 +76,23 @@ def _beyond(what: str) -> ProblemError:
     return problem(413, "too_large", f"reading the file {what}: load it with `tallymark ingest`")
 
 
+def _start(numbers: list[int], descriptors: list[int]) -> subprocess.Popen[bytes]:
+    """Start the program `worker`, with numbers and then descriptors as its arguments."""
+    return subprocess.Popen(
+        # Without -P a file of the working directory could take a module's place.
+        [sys.executable, "-P", "-m", "tallymark_api.uploads.worker", *map(str, numbers + descriptors)],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        pass_fds=descriptors,
+        env={**os.environ, **_SETTINGS},
+    )
+
+
+def _kill(program: subprocess.Popen[bytes]) -> None:
+    program.kill()
+    program.wait(_CLOSE_SECONDS)
+
+
 class FileReaders:
     """Starts processes that read files, a few at a time. Use it on one event loop, and close it at the end."""
 
@@ -105,53 +123,48 @@ class FileReaders:
         finally:
             self._waiting.release(caller, 0)
         try:
-            talk, life = self._forked(places)
-            try:
+            with self._process(places) as talk:
                 reader, writer = await asyncio.open_connection(sock=talk)
                 try:
                     yield FileReader(reader, writer, places * limits.FILE_MEMORY_BYTES)
                 finally:
                     writer.transport.abort()
-            finally:
-                os.close(life)
         finally:
             self._places.release(caller, places)
 
-    def _forked(self, places: int) -> tuple[socket.socket, int]:
-        """Have the program fork; return the socket for messages, and the descriptor whose closing ends the new process."""
+    @contextlib.contextmanager
+    def _process(self, places: int) -> Iterator[socket.socket]:
+        """Return the socket for the messages of a new process, which ends with the block."""
         talk, theirs = socket.socketpair()
         end, life = os.pipe()
-        try:
-            for _ in range(2):
-                if self._control is None:
-                    self._control = self._start()
-                try:
-                    socket.send_fds(self._control, [bytes([places])], [theirs.fileno(), end])
-                    break
-                except OSError:  # the program has ended
-                    self._end()
-            else:
-                raise UnavailableError(
-                    "the worker that reads files failed to start: the server's log says why"
-                )
-        finally:
-            theirs.close()
-            os.close(end)
-        talk.setblocking(False)
-        return talk, life
+        with contextlib.ExitStack() as ends:
+            ends.callback(os.close, life)
+            try:
+                if CAN_FORK_WORKERS:
+                    self._fork(places, theirs.fileno(), end)
+                else:
+                    ends.callback(_kill, _start([places], [theirs.fileno(), end]))
+            finally:
+                theirs.close()
+                os.close(end)
+            talk.setblocking(False)
+            yield talk
 
-    def _start(self) -> socket.socket:
-        control, theirs = socket.socketpair()
-        with theirs:
-            self._program = subprocess.Popen(
-                # Without -P a file of the working directory could take a module's place.
-                [sys.executable, "-P", "-m", "tallymark_api.uploads.worker", str(theirs.fileno())],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                env={**os.environ, **_SETTINGS},
-            )
-        return control
+    def _fork(self, places: int, *descriptors: int) -> None:
+        """Have the program fork, and start it first if it isn't running."""
+        for _ in range(2):
+            if self._control is None:
+                control, theirs = socket.socketpair()
+                with theirs:
+                    self._program = _start([], [theirs.fileno()])
+                self._control = control
+            try:
+                socket.send_fds(self._control, [bytes([places])], descriptors)
+            except OSError:  # the program has ended
+                self._end()
+            else:
+                return
+        raise UnavailableError("the worker that reads files failed to start: the server's log says why")
 
     def _end(self) -> None:
         """End the program. Its processes end with their requests."""
@@ -159,8 +172,7 @@ class FileReaders:
             self._control.close()
             self._control = None
         if self._program is not None:
-            self._program.kill()
-            self._program.wait(_CLOSE_SECONDS)
+            _kill(self._program)
             self._program = None
 
     def close(self) -> None:

@@ -8,6 +8,7 @@ alone.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import logging
 import socket
@@ -168,7 +169,10 @@ class UnimeterConnection(OtherConnection):
         self.is_listening = True
         found = self._transport.get_extra_info("socket") if self._transport is not None else None
         if found is not None:
-            found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            with contextlib.suppress(
+                OSError
+            ):  # macOS refuses options once the client has reset the connection
+                found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def push(self, alert: Alert) -> None:
         """Tell the client of a new alert. Offsets rise, because the client takes an alert that is below the last one for a repeat."""

@@ -95,6 +95,7 @@ async def move(
     from tallymark_runtime.system.clock import RealClock
     from tallymark_runtime.system.process import tune_memory
     from tallymark_runtime.system.randomness import new_random
+    from tallymark_runtime.system.system_calls import allow_most_open_files
     from tallymark_store.archive.manifest import ArchiveError
     from tallymark_store.checkpoints.checkpoint import CheckpointError
     from tallymark_store.partition.dedup import IdFileError
@@ -118,6 +119,7 @@ async def move(
             ) from error
 
     tune_memory()
+    allow_most_open_files()
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(progress.end)
         old = OldCluster(connect, new_random(), timeout_s=options.timeout, progress=progress)

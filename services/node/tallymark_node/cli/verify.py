@@ -63,7 +63,9 @@ def verify(
     options = current_options(server, as_json, timeout)
     from tallymark_protocol.errors import UnavailableError
     from tallymark_runtime.disk import DiskError
+    from tallymark_runtime.system.system_calls import allow_most_open_files
 
+    allow_most_open_files()  # a partition may map hundreds
     try:
         report = verify_directory(data_dir, dedup_window_seconds, Progress())
     except (UnavailableError, DiskError, OSError) as error:

@@ -16,7 +16,7 @@ from typing import Final
 
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_runtime.system.clock import Clock
-from tallymark_runtime.system.process import release_memory
+from tallymark_runtime.system.system_calls import release_memory
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
 from tallymark_store.archive.archives import Archives

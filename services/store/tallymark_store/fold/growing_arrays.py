@@ -18,10 +18,11 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_runtime.system import system_calls
+
 _HUGE_PAGE = 2 * 1024 * 1024
 _HUGE_FROM = 8 * 1024 * 1024
 _HUGE_STEP = 32 * 1024 * 1024  # bytes advised at a time
-_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
 
 
 class StoredTable(Protocol):
@@ -102,18 +103,16 @@ class Arena:
             self._advise(start, end)
 
     def _advise(self, start: int, end: int) -> None:
-        if self._map is None or not hasattr(mmap, "MADV_HUGEPAGE"):
-            return
-        try:
-            self._map.madvise(mmap.MADV_HUGEPAGE, start, end - start)
-        except OSError:
+        if self._map is not None and not system_calls.advise(
+            self._map, system_calls.HUGE_PAGES, start, end - start
+        ):
             # The operating system has no huge pages, and they are only an optimisation.
             self._advised = len(self._map)
 
     def _reserve(self, rows: int) -> bool:
         length = math.ceil(rows * self.row_bytes / _HUGE_PAGE) * _HUGE_PAGE
         try:
-            self._map = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
+            self._map = system_calls.reserve(length)
         except (OSError, ValueError, OverflowError):
             return False
         flat = np.frombuffer(self._map, dtype=self._dtype, count=rows * self._columns)

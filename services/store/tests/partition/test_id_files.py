@@ -1,6 +1,7 @@
 """Event ids in files: found like those in memory, merged without loss, and damage never makes an id new (DEDUP-1)."""
 
 import itertools
+import mmap
 import random
 
 import numpy as np
@@ -156,8 +157,9 @@ def test_spilling_gives_memory_back_and_changes_no_digest():
         index.sweep(0, SHARD_COUNT)
         assert len(index) == n - end
         assert index.digest(0, n) == twin.digest(0, n)
-    assert index.memory_bytes < before / 4
-    assert index.memory_bytes < 2.2 * n + SHARD_COUNT * 4_096 + 64 * 1024
+    larger_pages = SHARD_COUNT * (mmap.PAGESIZE - 4_096)  # an empty shard has a page
+    assert index.memory_bytes - larger_pages < before / 4
+    assert index.memory_bytes < 2.2 * n + SHARD_COUNT * mmap.PAGESIZE + 64 * 1024
     index.spill(60_000, [merged(files[:4], 5_000), *files[4:]])
     assert index.digest(5_000, n) == twin.digest(5_000, n)
     verdict, original = ask(index, entries[5_000:], base=n, floor=5_000)

@@ -1,7 +1,9 @@
 """The index of event ids: verdicts, growth, memory, and agreement with a plain model of the log."""
 
+import ctypes
 import gc
 import mmap
+import os
 import random
 
 import numpy as np
@@ -225,35 +227,30 @@ def test_a_sliding_window_neither_grows_nor_forgets():
             index.judge(*old, np.ones(5_000, dtype=np.uint8), base + 5_000, base - 20_000, verdict, original)
             assert (verdict == DUPLICATE).all()
             assert original.tolist() == list(range(base - 20_000, base - 15_000))
-    assert peak < 48 * (window + 5_000) * 1.5 + SHARD_COUNT * 4_096
+    assert peak < 48 * (window + 5_000) * 1.5 + SHARD_COUNT * mmap.PAGESIZE
 
 
 def resident_bytes(table):
-    """Return the bytes of this range that are in memory or swapped out, by the kernel's count."""
-    first = table.ctypes.data // mmap.PAGESIZE
-    count = -(-table.nbytes // mmap.PAGESIZE)
-    pages = 0
-    with open("/proc/self/pagemap", "rb", buffering=0) as entries:
-        entries.seek(first * 8)
-        while count > 0:
-            # A page's entry: bit 63 present, bit 62 swapped (Documentation/admin-guide/mm/pagemap.rst).
-            words = np.frombuffer(entries.read(min(count, 1 << 17) * 8), dtype=np.uint64)
-            pages += int(np.count_nonzero(words >> np.uint64(62)))
-            count -= len(words)
-    return pages * mmap.PAGESIZE
+    """Return the bytes of this range that are in memory, by the kernel's count."""
+    page_bytes = os.sysconf("SC_PAGE_SIZE")
+    pages = np.zeros(-(-table.nbytes // page_bytes), dtype=np.uint8)
+    arguments = map(ctypes.c_void_p, (table.ctypes.data, table.nbytes, pages.ctypes.data))
+    assert ctypes.CDLL(None).mincore(*arguments) == 0
+    return int(np.count_nonzero(pages & 1)) * page_bytes
 
 
 def test_memory_per_id_stays_below_48_bytes_at_every_size():
     """Memory is counted after each of many appends, from 100,000 ids on, and the kernel's own count agrees."""
     index = DedupIndex(salt=7)
     step = 7_000
+    larger_pages = SHARD_COUNT * (mmap.PAGESIZE - 4_096)  # each shard ends within a page
     for i in range(60):
         lo, hi, fingerprint = random_columns(i, step)
         index.apply(lo, hi, fingerprint, np.arange(i * step, i * step + step))
         if len(index) >= 100_000:
-            assert index.memory_bytes <= 48 * len(index)
+            assert index.memory_bytes <= 48 * len(index) + larger_pages
     resident = resident_bytes(index._arena.table)
-    assert 0 < resident <= 48 * len(index)
+    assert 0 < resident <= 48 * len(index) + larger_pages
 
 
 def test_a_full_table_takes_nothing_of_the_batch():

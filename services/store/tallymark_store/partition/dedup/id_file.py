@@ -36,6 +36,7 @@ import numpy.typing as npt
 from tallymark_core.library import core
 from tallymark_runtime.disk import Disk, File, FileMissingError
 from tallymark_runtime.disk.paced import PacedFile
+from tallymark_runtime.system import system_calls
 
 ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("offset", "<i8")])
 """One remembered event id, as checkpoints carry it."""
@@ -481,8 +482,7 @@ class IdMerge:
 def _zeroed(words: int) -> U64:
     """Return zeros that begin at a page, so that a line of a filter is a line of the cache."""
     mapping = mmap.mmap(-1, words * 8)
-    with contextlib.suppress(OSError, AttributeError):
-        mapping.madvise(mmap.MADV_HUGEPAGE)
+    system_calls.advise(mapping, system_calls.HUGE_PAGES, 0, len(mapping))
     return np.frombuffer(mapping, dtype=np.uint64)
 
 
@@ -497,14 +497,14 @@ def _mapping_of(array: npt.NDArray[Any]) -> mmap.mmap | None:
 def _advise_random(mapped: U8) -> None:
     """Tell the operating system that single pages will be read."""
     if (mapping := _mapping_of(mapped)) is not None:
-        with contextlib.suppress(OSError, AttributeError):
-            mapping.madvise(mmap.MADV_RANDOM)
+        system_calls.advise(mapping, system_calls.RANDOM_READS, 0, len(mapping))
 
 
 def _prefetch(entries: U64, blocks: list[int]) -> None:
     """Have the disk read blocks concurrently. One page fault after another took three times as long."""
     if (mapping := _mapping_of(entries)) is not None:
-        with contextlib.suppress(OSError, AttributeError):
-            for block in blocks:
-                start = PAGE_BYTES * (1 + block)
-                mapping.madvise(mmap.MADV_WILLNEED, start - start % mmap.PAGESIZE, mmap.PAGESIZE)
+        for block in blocks:
+            start = PAGE_BYTES * (1 + block)
+            system_calls.advise(
+                mapping, system_calls.NEEDED_SOON, start - start % mmap.PAGESIZE, mmap.PAGESIZE
+            )

@@ -13,19 +13,16 @@ import errno
 import functools
 import gc
 import mmap
-import sys
 
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import core
+from tallymark_runtime.system import system_calls
 
 WORD_BYTES = 8
 _BASE_SLOTS = 64
 _HUGE_BYTES = 2 * 1024 * 1024
-# Named in `mmap` since Python 3.13 only; the value of Linux on x86-64 and arm64.
-_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
-_MADV_COLLAPSE = 25 if sys.platform == "linux" else None  # since Linux 6.1; `mmap` has no name for it
 
 
 class TableFullError(MemoryError):
@@ -106,21 +103,18 @@ class ShardArena:
         slots = self._slots[shard][step]
         new_end = _round_up(slots * slot_bytes, mmap.PAGESIZE)
         if new_end < old_end:
-            self._advise(getattr(mmap, "MADV_DONTNEED", None), start + new_end, old_end - new_end)
+            system_calls.advise(self._map, system_calls.NOT_NEEDED, start + new_end, old_end - new_end)
         # Whole huge pages only: a partly used one would cost memory without need.
         huge_end = new_end // _HUGE_BYTES * _HUGE_BYTES
         if huge_end > self._huge_end[shard]:
             fresh = start + self._huge_end[shard]
             length = huge_end - self._huge_end[shard]
-            self._advise(getattr(mmap, "MADV_HUGEPAGE", None), fresh, length)
+            system_calls.advise(self._map, system_calls.HUGE_PAGES, fresh, length)
             # The old part of the range has small pages, and would keep them for minutes.
-            self._advise(_MADV_COLLAPSE, fresh, length)
+            system_calls.advise(self._map, system_calls.HUGE_PAGES_NOW, fresh, length)
         self._huge_end[shard] = huge_end
         self.capacity[shard] = slots
         self.limit[shard] = int(slots * self._load_max)
-
-    def _advise(self, option: int | None, start: int, length: int) -> None:
-        _advise(self._map, option, start, length)
 
     @property
     def memory_bytes(self) -> int:
@@ -144,29 +138,18 @@ def _capacities(shards: int, growth: float, slots_max: int) -> tuple[tuple[int, 
 
 
 def _reserve(length: int) -> mmap.mmap:
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
     try:
-        mapping = mmap.mmap(-1, length, flags=flags)
+        mapping = system_calls.reserve(length)
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
         # The collector counts objects, not the ranges they hold: two thousand discarded tables that wait for it
         # in reference cycles are little to it, and all the address space there is.
         gc.collect()
-        mapping = mmap.mmap(-1, length, flags=flags)
+        mapping = system_calls.reserve(length)
     # Where huge pages are given out unasked, a shard of a few kilobytes would take two megabytes.
-    _advise(mapping, getattr(mmap, "MADV_NOHUGEPAGE", None), 0, length)
+    system_calls.advise(mapping, system_calls.SMALL_PAGES, 0, length)
     return mapping
-
-
-def _advise(mapping: mmap.mmap, option: int | None, start: int, length: int) -> None:
-    """Give the kernel a hint about a range: no result depends on it."""
-    if option is None:
-        return
-    try:
-        mapping.madvise(option, start, length)
-    except OSError:
-        return  # a kernel without this advice, or without a huge page to spare
 
 
 def _round_up(value: int, unit: int) -> int:

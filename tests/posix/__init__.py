@@ -1,0 +1,1 @@
+"""The product without what only Linux has."""
