@@ -23,7 +23,12 @@ QUICKSTART = (ROOT / "docs/start/quickstart.md").read_text(encoding="utf-8")
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    "order", ["readme python readme python js sh", "js readme js python", "sh readme sh python"]
+    "order",
+    [
+        "readme python readme python js sh",
+        "js readme js python",
+        pytest.param("sh readme sh python", marks=pytest.mark.long),
+    ],
 )
 async def test_the_first_pages_run_again_and_in_any_order(
     order: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

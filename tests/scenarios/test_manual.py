@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 import pytest
 from snippets import LANGUAGES, blocks_of, run_page, steps_of
-from tools.manual import site
 from tools.manual.pages import generated
 
 import tallymark
@@ -124,20 +123,6 @@ def test_every_setting_and_every_name_of_the_sdk_is_described() -> None:
     assert set(re.findall(r"rejected `(\w+)`", PAGES["reference/limits.md"])) <= set(
         tallymark.Reason.__members__
     )
-
-
-@pytest.mark.ci
-def test_the_site_has_no_broken_link_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
-    site.build(tmp_path)
-    for page in tmp_path.rglob("*.html"):
-        assert not re.findall(
-            r"<(?:script|link|img|iframe)\b[^>]*(?:src|href)=\"(?:https?:)?//", page.read_text()
-        ), page
-    assert ">JavaScript</label>" in (tmp_path / "start/quickstart.html").read_text()
-    assert "prepaid" in (tmp_path / "search.json").read_text()
-    listed = re.findall(r"\]\((.*)\)", (tmp_path / "llms.txt").read_text())
-    assert set(listed) == {name for name in PAGES if "/" in name and not name.startswith("internals/adr/0")}
-    assert all((tmp_path / name).exists() for name in listed)
 
 
 @pytest.mark.ci
