@@ -110,6 +110,7 @@ class Books:
 @pytest.mark.parametrize(
     ("share", "steps"), [(80, 16), pytest.param(1, 120, marks=pytest.mark.long)], ids=["short", "whole"]
 )
+@pytest.mark.ci
 async def test_loads_of_a_history_count_exactly(tmp_path, share, steps):
     """With checkpoints, spilled totals and restarts in between."""
     rng = random.Random(steps)

@@ -8,6 +8,7 @@ import shlex
 from pathlib import Path
 
 import duckdb
+import pytest
 from click.testing import CliRunner
 
 from tallymark import (
@@ -117,6 +118,7 @@ async def correct(node: dev.Node, client: AsyncClient, folder: Path) -> None:
     await client.grant(1, "credits", 50, id="paid")
 
 
+@pytest.mark.ci
 async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
     """The file's own lines, used on an old directory and an older backup, restore every total, also when run twice."""
     script = SCRIPT.read_text(encoding="utf-8")

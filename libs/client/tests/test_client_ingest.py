@@ -177,6 +177,7 @@ async def test_many_calls_through_a_bad_network(client, gateway):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.ci
 async def test_back_off_and_call_again(client, gateway, seed):
     """Callers give up early, are cancelled, and call again with the same events; each event counts once."""
     rng = random.Random(seed)

@@ -23,6 +23,8 @@ from tallymark_runtime.object_stores.targets import (
 )
 from tallymark_runtime.object_stores.urls import open_target
 
+MOTO = pytest.param("moto", marks=pytest.mark.ci)  # its import and start take a second
+
 
 @pytest.fixture(scope="module")
 def moto() -> Iterator[str]:
@@ -37,7 +39,7 @@ def moto() -> Iterator[str]:
 
 
 @pytest.fixture(
-    params=["memory", "early memory", "folder", "file URL", "arrow", "moto", "s3", "gs", "abfs"],
+    params=["memory", "early memory", "folder", "file URL", "arrow", MOTO, "s3", "gs", "abfs"],
 )
 def target(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -116,7 +118,7 @@ def test_one_of_several_writers_gets_a_name_in_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("target", ["folder", "arrow", "moto", "s3", "gs", "abfs"], indirect=True)
+@pytest.mark.parametrize("target", ["folder", "arrow", MOTO, "s3", "gs", "abfs"], indirect=True)
 def test_two_writers_of_one_object_leave_it_whole(target: Target) -> None:
     """The committed object stays as it is while the other writer goes on or gives up."""
     large = os.urandom(2 * READ_BYTES)

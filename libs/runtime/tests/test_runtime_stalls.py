@@ -57,6 +57,7 @@ def test_a_stall_is_counted_with_the_module_that_held_the_loop():
     assert "stalls" not in {thread.name for thread in threading.enumerate()}
 
 
+@pytest.mark.ci
 def test_a_sample_leaves_no_frames_for_the_garbage_collector():
     """Frames of other threads hold large arrays."""
     gc.collect()

@@ -470,6 +470,7 @@ def test_every_route_has_its_rule_here():
     assert {f"{route.method} {route.path}" for route in ROUTES + OTHER_ROUTES} == set(RULES)
 
 
+@pytest.mark.ci
 async def test_every_route_and_call_asks_for_the_same_key(node):
     """Whatever else is wrong with a request, its key is looked at."""
     keys = await created(node)

@@ -318,6 +318,7 @@ def test_a_join_moves_nothing_that_is_invoiced(client, name, tally, is_sealed):
     ("aggregation", "wrong", "difference"),
     [(AggType.MAX, 9_000, -8_960), (AggType.MIN, 1, 19), (AggType.AVERAGE, 900, -290)],
 )
+@pytest.mark.ci
 def test_an_adjustment_is_the_change_of_the_common_total(
     client, name, tally, aggregation, wrong, difference, is_sealed
 ):

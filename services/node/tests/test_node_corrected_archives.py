@@ -40,6 +40,7 @@ async def test_a_corrected_statement_is_proved_by_the_archive_and_a_list_of_even
         differences_from_archive(statement, data, listed)
 
 
+@pytest.mark.ci
 async def test_a_correction_without_raw_events_says_what_helps(tmp_path, monkeypatch):
     """The recounted total stays when the raw events go."""
     settings = Settings(port=0, data_dir=str(tmp_path), archive_events=1, archive_interval_seconds=0.05)

@@ -315,6 +315,7 @@ class Run:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.ci
 def test_any_history_agrees_with_the_model(seed: int) -> None:
     """GRANT-1: each event uses up the right grants, once, whatever happens to leaderships, memory and files."""
     run = Run(seed)
