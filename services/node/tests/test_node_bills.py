@@ -128,6 +128,12 @@ def test_a_month_may_have_two_bills_or_none(client, name):
         client.bill(name, OLD)
     with pytest.raises(InvalidRequestError, match="no month of the account ends"):
         client.bill(name, (at(-3, 11), at(-3, 12)))
+    create(client, name)
+    client.ingest(Event(name, name, 1, at(-3, 11)))
+    assert client.bill(name, OLD).period == second.period
+    client.ingest(Event(name, name, 1, at(-3, 9)))
+    with pytest.raises(InvalidRequestError, match="2 bills"):
+        client.bill(name, OLD)
 
 
 def test_mistakes_are_refused(client, name):

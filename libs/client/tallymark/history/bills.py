@@ -38,13 +38,16 @@ class AsyncBillCalls(AsyncClusterCalls):
 
         Raises:
             NotFoundError: no account has this name.
-            InvalidRequestError: no billing period of the account ends in that month, or two do. `bills` returns both.
+            InvalidRequestError: no billing period of the account ends in that month, or two do and neither is the only
+                one with usage or a subscription. `bills` returns both.
         """
         number = await self._registered_number(account, timeout)
         asked = QueryBills(months_of_argument(period), number, group_by=_listed(group_by))
         found = list(bills_of(await bill_page(self, asked, timeout)))
         if not found:
             raise InvalidRequestError("no month of the account ends in this period")
+        # A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on it.
+        found = [one for one in found if not _is_empty(one)] or found
         if len(found) > 1:
             periods = " and ".join(
                 f"{rfc3339(one.period.start_ns)} to {rfc3339(one.period.end_ns)}" for one in found[:2]
@@ -150,3 +153,7 @@ class AsyncBillCalls(AsyncClusterCalls):
 
 def _listed(texts: Sequence[str] | str) -> list[str]:
     return [texts] if isinstance(texts, str) else list(texts)
+
+
+def _is_empty(bill: Bill) -> bool:
+    return not (bill.usage or bill.features or bill.adjustments) and all(one.is_default for one in bill.plans)
