@@ -5,7 +5,7 @@ import datetime as dt
 import aiohttp
 import pytest
 
-from tallymark import AggType, Allowance, Draw, Event, Feature, MetricSchema
+from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
@@ -100,3 +100,17 @@ async def test_the_log_has_each_refused_event_once_and_finds_ids(world):  # noqa
     assert "tallymark." not in await page.go(f"{base}#/log?account=acme")
     await page.go(f"{base}#/events?account=acme")
     assert "tallymark." not in await page.text_with("first")
+
+
+async def test_screens_show_a_test_clock_and_go_by_it(tmp_path):
+    settings = Settings(port=0, data_dir=str(tmp_path), test_clock="2040-01-20")
+    async with browser() as page, dev.running(settings) as node, AsyncClient(node.address) as client:
+        await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
+        await client.ingest(Event("acme", "calls", 4_711))
+        text = await page.go(f"http://{node.api_address}/#/accounts/acme")
+        assert "Test clock: 2040-01-20 00:0" in text
+        assert "January 2040" in text
+        assert "4,711" in text
+        assert await flaws_of(page) == []
+        await client.advance_clock(months=1)
+        await page.text_with("Test clock: 2040-02-20 00:0")

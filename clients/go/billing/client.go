@@ -79,6 +79,7 @@ type Client struct {
 	http      *http.Client
 	tracking  trackOptions
 	tracker   *tracker
+	testTime  atomic.Pointer[time.Time] // of the server's test clock at the last response; nil without one
 }
 
 // Option changes a client that New makes.
@@ -208,6 +209,7 @@ func (c *Client) try(ctx context.Context, idempotencyKey, method, address string
 		return 0, fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 	defer response.Body.Close()
+	c.followClock(response)
 	text, err := io.ReadAll(io.LimitReader(response.Body, answerBytes))
 	if err != nil {
 		return 0, fmt.Errorf("%w: %w", ErrUnavailable, err)

@@ -192,7 +192,11 @@ func correctionsPath(code string) string {
 // Preview says which events a correction would cover, and which totals would change. Nothing changes. Many events need a context with a
 // later deadline than the default.
 func (c *Corrections) Preview(ctx context.Context, choice EventChoice) (Preview, error) {
-	document, err := choice.document(time.Now())
+	now, err := c.client.now(ctx)
+	if err != nil {
+		return Preview{}, err
+	}
+	document, err := choice.document(now)
 	if err != nil {
 		return Preview{}, err
 	}

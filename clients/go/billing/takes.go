@@ -84,7 +84,7 @@ type Settlement struct {
 // reader has hung up, or if the server is away. The call returns ErrUnavailable then, and the client keeps trying until it is closed.
 func (c *Client) Settle(ctx context.Context, reservation Reservation, used map[string]string) error {
 	settlement, now := Settlement{reservation, used}, time.Now()
-	text, err := json.Marshal(queuedSettlement{"settlement", settlement, now.UTC().Format(time.RFC3339Nano)})
+	text, err := json.Marshal(queuedSettlement{"settlement", settlement, ownTime(now)})
 	if err != nil {
 		return err
 	}

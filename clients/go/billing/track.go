@@ -111,10 +111,11 @@ func (c *Client) Track(one Event) error {
 	if one.ID == "" {
 		one.ID = newID()
 	}
-	if one.Timestamp.IsZero() {
-		one.Timestamp = now
+	document := one.document()
+	if document.Time == "" {
+		document.Time = ownTime(now)
 	}
-	text, err := json.Marshal(one.document())
+	text, err := json.Marshal(document)
 	if err != nil {
 		return err
 	}

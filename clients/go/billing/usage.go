@@ -102,7 +102,10 @@ func (c *Client) Query(ctx context.Context, request QueryRequest) (Usage, error)
 		return Usage{}, err
 	}
 	query := url.Values{"account": {accountText(request.Account, request.AccountID)}, "metric": {request.MetricCode}}
-	now := time.Now()
+	now, err := c.now(ctx)
+	if err != nil {
+		return Usage{}, err
+	}
 	if zone, err := time.LoadLocation(metric.TimeZone); err == nil {
 		now = now.In(zone)
 	}

@@ -170,6 +170,13 @@ export class Client {
     return isStored;
   }
 
+  async advanceClock({ months, days, hours, minutes, seconds, to, ...options } = {}) {
+    const timeoutMs = options.timeoutMs ?? this.#timeoutMs;
+    checkNumbers({ timeoutMs });
+    await Promise.all([this.#queue.flush(timeoutMs), this.#tracker.waitQueued(timeoutMs)]); // these events belong to the time before the move
+    return new Date((await this.#write("/v1/clock/advance", { document: { months, days, hours, minutes, seconds, to } }, options)).now);
+  }
+
   // Totals
 
   async query(account, metric, options = {}) {
@@ -380,6 +387,9 @@ export class Client {
     if (account === null) throw invalid("a bill is of one account");
     const found = [];
     for await (const one of this.bills(account, period, options)) found.push(one);
+    // A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on it.
+    const filled = found.filter(({ usage, features, adjustments, plans }) => usage.length || features.length || adjustments.length || plans.some((one) => !one.isDefault));
+    if (filled.length === 1) return filled[0];
     if (found.length !== 1) throw invalid(`${found.length} bills of the account end in ${period}: \`bills\` returns all of them`);
     return found[0];
   }

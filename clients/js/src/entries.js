@@ -17,6 +17,9 @@ export function timeText(ms) {
   return lastTime;
 }
 
+/** Returns a reading of the machine's clock in RFC 3339. The offset -00:00 lets a server with a test clock replace it. */
+export const ownTimeText = (ms) => `${timeText(ms).slice(0, -1)}-00:00`;
+
 function propertiesOf(properties) {
   if (!isObject(properties)) throw invalid('properties are values by name, such as { model: "small" }');
   const entries = entriesOf(properties);
@@ -40,7 +43,7 @@ export function eventText(event, id, isTimed = true) {
   if ((time ?? null) !== null && typeof time !== "string" && !(time instanceof Date)) throw invalid("an event's time is a Date or a text in RFC 3339");
   if (operation !== undefined && operation !== "add" && operation !== "remove") throw invalid('an event\'s operation is "add" or "remove"');
   const text = JSON.stringify({
-    account: exact(account), metric, value: exact(value), id, time: exact(time) ?? (isTimed ? timeText(Date.now()) : undefined), properties: properties === undefined ? undefined : propertiesOf(properties), operation,
+    account: exact(account), metric, value: exact(value), id, time: exact(time) ?? (isTimed ? ownTimeText(Date.now()) : undefined), properties: properties === undefined ? undefined : propertiesOf(properties), operation,
   });
   if (3 * text.length > EVENT_BYTES_MAX) throw invalid(`the event has ${text.length} characters, far more than the server takes`);
   return text;
@@ -48,7 +51,7 @@ export function eventText(event, id, isTimed = true) {
 
 /** Returns an errand as JSON. A settlement notes `called_at`: a file's whole seconds would date it before a plan that began in that second. */
 export function errandText(type, document) {
-  const text = JSON.stringify({ type, ...toDocument(document), called_at: type === "settlement" ? timeText(Date.now()) : undefined });
+  const text = JSON.stringify({ type, ...toDocument(document), called_at: type === "settlement" ? ownTimeText(Date.now()) : undefined });
   if (3 * text.length > EVENT_BYTES_MAX) throw invalid(`the ${type} has ${text.length} characters, far more than the server takes`);
   return text;
 }

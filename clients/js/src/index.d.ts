@@ -696,6 +696,11 @@ export class Client {
   flush(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
   /** Flushes, by default for up to 10 seconds, gives shares back, and accepts no further events. `onError` is told what is left. */
   close(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
+  /**
+   * Stores the queued events, moves the server's test clock forward by a duration or to a time, and returns its time once everything that was due
+   * has happened. `months` are calendar months in UTC, and a date in `to` stands for its start in UTC. Needs the `admin` right.
+   */
+  advanceClock(options?: WriteOptions & { [part in "months" | "days" | "hours" | "minutes" | "seconds"]?: number | undefined } & { to?: Date | string | undefined }): Promise<Date>;
 
   /** Returns an account's total. Null selects all accounts, or the account of a customer token. */
   query(account: Account | null, metric: string, range?: Range): Promise<Usage>;

@@ -1,6 +1,7 @@
 // Events on their way to the server. One request is under way at a time, so events arrive in the order of their calls.
 
 import { entriesOf, isObject, newId, toDocument } from "./documents.js";
+import { ownTimeText } from "./entries.js";
 import { BackpressureError, IngestError, invalid, UnavailableError } from "./errors.js";
 import { ATTEMPT_MS, pause, pauseMs, TIMER_MS_MAX } from "./requests.js";
 
@@ -30,7 +31,7 @@ export const postEvents = async (requests, entries, signal, timeoutMs = ATTEMPT_
 function identified(event) {
   if (!isObject(event)) throw invalid("an event is an object with an account and a metric");
   const own = { ...event, ...(isObject(event.properties) && { properties: Object.fromEntries(entriesOf(event.properties)) }) }; // the caller may change its objects
-  return (own.id ?? null) === null ? { ...own, id: newId(), time: own.time ?? new Date() } : own;
+  return (own.id ?? null) === null ? { ...own, id: newId(), time: own.time ?? ownTimeText(Date.now()) } : own;
 }
 
 /** The events of one call of `ingest` or `record`. */

@@ -133,6 +133,12 @@ export class Tracker {
     return this.#wait(() => this.isSettled(mark), timeoutMs, { isBackground: true });
   }
 
+  /** Waits for the entries that are queued by now. Unlike `flush`, it leaves refusals for the next flush to report. */
+  waitQueued(timeoutMs) {
+    const mark = this.#box.added;
+    return this.#wait(() => this.isSettled(mark), timeoutMs);
+  }
+
   isSettled(mark) {
     return this.#box.settled >= mark;
   }

@@ -14,6 +14,7 @@ from typing import Final, Self
 from tallymark import hosts
 from tallymark.cluster.accounts import AsyncAccounts
 from tallymark.cluster.caps import AsyncCaps
+from tallymark.cluster.clock import AsyncClockCalls
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
@@ -53,7 +54,9 @@ _REACH_S: Final = 1.0  # for which an ending client waits for a connection, if i
 _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
 
-class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls, AsyncBillCalls):
+class AsyncClient(
+    AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls, AsyncBillCalls, AsyncClockCalls
+):
     """A Tallymark client for asyncio code.
 
     Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last.
@@ -169,6 +172,7 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
             loop,
             self._rng,
             on_up=self._link_up,
+            on_test_clock=self._store_tracked,
             identity=self._identity,
             is_local=self._is_node,
             inside=self._inside,

@@ -73,8 +73,9 @@ def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) ->
         value, time = (msgspec.UNSET if given is None else given for given in (one.value, one.time))
         operation: Any = "remove" if one.operation == "remove" else "add"
         document = NewEvent(one.account, one.metric, value, time, one.id, one.properties or {}, operation)
+        tracked_ns = to_ns(str(time)) if values.is_own_time(time) else one.queued * SECOND_NS
         return entries.entry_of(
-            entries.payload_of(event_of(document, schema, one.id), one.queued * SECOND_NS, None, one.id)
+            entries.payload_of(event_of(document, schema, one.id), tracked_ns, None, one.id)
         )
     errand = _errand(line)
     account = values.account(errand.account)

@@ -176,3 +176,8 @@ assert limits.VALUE_MAX < 10**_DIGITS
 def shown_group(value: Any) -> Any:
     """Return the value of a dimension as documents have it."""
     return {"other": True} if value is OTHER else value
+
+
+def is_own_time(time: object) -> bool:
+    """Return whether a client has read a time from its own clock, which the offset -00:00 says. A test clock replaces such a time."""
+    return isinstance(time, str) and time.endswith("-00:00")

@@ -164,3 +164,5 @@ AUDIT_PAGE_MAX = 1_000  # entries
 
 LATEST_EVENTS_MAX = 200  # in a list of the newest events
 LATEST_REACH = 2**18  # offsets of each partition among which such a list is chosen
+
+CLOCK_ADVANCE_DAYS_MAX = 3_700  # by which one call moves a test clock

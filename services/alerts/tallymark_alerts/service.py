@@ -38,6 +38,7 @@ from tallymark_runtime.server.endpoint import ServerLimits
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.loops import poll_until
 
 # A subscriber nearly always has a call open, and one process may have many subscribers.
 SERVER_LIMITS: Final = ServerLimits(calls_per_connection_max=4_096, calls_max=16_384)
@@ -155,6 +156,12 @@ class AlertsService(HandlerBase):
         await self.source.close()
         await self.tail.close()
         await self._stores.close()
+
+    async def catch_up(self) -> int:
+        """Deliver alerts and report usage now, for a test clock. Return when more is due. Raises TallymarkError."""
+        ends, windows = await self.source.ends(), self.source.windows
+        await poll_until(lambda: all(one in windows and windows[one].end >= end for one, end in ends.items()))
+        return min(await self.webhooks.catch_up(), await self.senders.catch_up())
 
     def _on_news(self, partition: int) -> None:
         self.tail.on_news(partition)

@@ -16,6 +16,7 @@ from tallymark_api.routes import (
     bills,
     caps,
     changes,
+    clock,
     cluster,
     corrections,
     entitlements,
@@ -81,6 +82,7 @@ ROUTES: Final[list[Route]] = [
     *stripe.ROUTES,
     *keys.ROUTES,
     *cluster.ROUTES,
+    *clock.ROUTES,
 ]
 OTHER_ROUTES: Final = [  # of other products, whose clients know them
     *openmeter_events.ROUTES,

@@ -36,7 +36,7 @@ from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_api.requests.route import Answer, ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_api.routes.otlp import endpoints as otlp_routes
-from tallymark_api.server.connection import DateHeader, HttpConnection, header_lines
+from tallymark_api.server.connection import DateAndClockHeaders, DateHeader, HttpConnection, header_lines
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins
@@ -56,7 +56,7 @@ from tallymark_runtime.cluster.catalog import NodeCatalog
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.listeners import is_inherited
-from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.clock import Clock, TestClock, machine_clock
 
 _log = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class ApiService:
         self._nodes = NodeCatalog(coordinator, self._gateways_changed.set)
         self._readers = FileReaders()
         self._long_answers = LongAnswers()
-        kept = KeptAnswers(coordinator, clock)
+        kept = KeptAnswers(coordinator, machine_clock(clock))  # a retry may follow a move of a test clock
         self._executor = Executor(self._surroundings, guard, self._metrics, kept, self._long_answers, moving)
         self._around: ApiContext | None = None  # None until a gateway is connected to
         self._listener: Listener | None = None
@@ -107,7 +107,12 @@ class ApiService:
         self._router = Router(ROUTES + OTHER_ROUTES)
         self._pages = {
             **_described(config.version),
-            **screen_files.screen_files(config.frames, config.brand_color, config.brand_logo),
+            **screen_files.screen_files(
+                config.frames,
+                config.brand_color,
+                config.brand_logo,
+                has_test_clock=isinstance(clock, TestClock),
+            ),
         }
 
     @property
@@ -136,7 +141,8 @@ class ApiService:
             self._stripe = StripeFollower(
                 stripe, library.StripeReader(stripe), self._coordinator, self._clock
             )
-        date = DateHeader(self._clock.now_ns)
+        clock = self._clock
+        date = DateAndClockHeaders(clock) if isinstance(clock, TestClock) else DateHeader(clock.now_ns)
         self._listener = Listener(
             self._guard.admission or Admission(),
             lambda: HttpConnection(self._handle, self._executor.identify, self._connections, date),
@@ -215,6 +221,7 @@ class ApiService:
             asyncio.Lock(),
             KeyClients(key_client),
             self._stripe,
+            isinstance(self._clock, TestClock),
         )
         if self._stripe is not None:
             self._stripe.start(client)

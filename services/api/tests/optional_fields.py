@@ -8,6 +8,7 @@ ALL_ROUTES = {f"{route.method} {route.path}": route for route in ROUTES + OTHER_
 PAST, FUTURE = "2026-11-01T00:00:00Z", "2126-11-01T00:00:00Z"
 # By name. A value that can name other accounts or metrics than `acme` and `gb` does.
 VALUES = {
+    "seconds": 1,
     **dict.fromkeys(["description", "reason", "author", "name", "id", "id_prefix", "event_name"], "a"),
     **dict.fromkeys(["time", "from", "starts_at", "since", "start", "eventFrom", "when"], PAST),
     **dict.fromkeys(["to", "expires_at", "ends_at", "trial_ends_at"], FUTURE),
@@ -16,6 +17,7 @@ VALUES = {
     **{name: {"k": "v"} for name in ("properties", "where", "metadata")},
     **dict.fromkeys(["value", "amount", "max_overage", "decimals", "billing_cycle_day"], 2),
     **dict.fromkeys(["quantity", "trial_days", "valid_days", "from_version"], 2),
+    **dict.fromkeys(["months", "days", "hours", "minutes"], 1),
     **{name: {"plan": {"amount": 1}} for name in ("features", "overrides")},
     **dict.fromkeys(["seconds", "expires_in", "grace_seconds", "retain_raw_days"], 600),
     **dict.fromkeys(["credit_note", "invoice"], "7"),

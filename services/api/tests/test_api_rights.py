@@ -346,6 +346,7 @@ RULES = {
     "POST /v1/tokens": Rule("r", "amM", "", {"account": "acme"}, lambda c: c.keys.token("acme")),
     "GET /v1/rights": Rule("irmca", "amcAMC"),
     "GET /v1/cluster": Rule("a", "", "", None, lambda c: c._call(ClusterStatus(), ClusterInfo, None)),
+    "POST /v1/clock/advance": Rule("a", "", "", {}, lambda c: c.advance_clock()),
     "POST /v1/cloudevents": Rule("i", "am", "", [{"account": "acme", "metric": "gb", "value": 1}]),
     "POST /otlp/v1/metrics": Rule(
         "i", "am", "", {"resourceMetrics": [{"scopeMetrics": [{"metrics": [GAUGE]}]}]}

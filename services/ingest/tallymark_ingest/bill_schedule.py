@@ -16,6 +16,7 @@ from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
@@ -42,6 +43,7 @@ class BillSchedule:
         self._clock = clock
         self._connected = connected
         self._days = close_after_days
+        self._done_day = -1  # on which bills were last closed
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -57,24 +59,42 @@ class BillSchedule:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    async def review(self) -> None:
+        """Create the adjustments that are due. Raises TallymarkError."""
+        await (await self._connected())._query(BillsReview(), BillsPage, _CALL_S)
+
+    async def close_due_bills(self) -> None:
+        """Close the bills that are due, once a day. Raises TallymarkError."""
+        day = self._clock.now_ns() // DAY_NS
+        if self._days and day != self._done_day:
+            client, month = await self._connected(), month_number((day - self._days) * DAY_NS - 1)
+            for one in (month - 1, month):
+                await client.operations._run(CloseRequest(one, days=self._days), _CALL_S)
+            self._done_day = day
+
+    def next_closing_ns(self, bill_end_after: Callable[[int], int]) -> int:
+        """Return when `close_due_bills` next finds a bill. `bill_end_after` returns the first end of any bill after an instant."""
+        if not self._days:
+            return TIME_END_NS
+        if self._done_day < 0:
+            return 0
+        end_ns = bill_end_after((self._done_day - self._days) * DAY_NS)
+        return (-(-end_ns // DAY_NS) + self._days) * DAY_NS
+
     async def _review(self) -> None:
         while True:
             await asyncio.sleep(_REVIEW_S)
             try:
-                await (await self._connected())._query(BillsReview(), BillsPage, _CALL_S)
+                await self.review()
             except TallymarkError as error:
                 _log.info("closed bills can't be reviewed at present: %s", error.message)
 
     async def _close_bills(self) -> None:
-        done, pause_s = -1, 1.0
+        pause_s = 1.0
         while True:
-            day = self._clock.now_ns() // DAY_NS
             try:
-                if day != done:
-                    client, month = await self._connected(), month_number((day - self._days) * DAY_NS - 1)
-                    for one in (month - 1, month):
-                        await client.operations._run(CloseRequest(one, days=self._days), _CALL_S)
-                done, pause_s = day, _CHECK_S
+                await self.close_due_bills()
+                pause_s = _CHECK_S
             except TallymarkError as error:
                 _log.warning("bills can't be closed at present: %s", error.message)
                 pause_s = min(2 * pause_s, _REVIEW_S)

@@ -17,6 +17,7 @@ from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
 from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.clock_advances import NO_TEST_CLOCK, ClockAdvances
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_ingest.correction_calls import pass_on
 from tallymark_ingest.erasure_admin import ErasureAdmin
@@ -56,6 +57,8 @@ from tallymark_protocol.messages import (
     CapCall,
     CapSet,
     CapsResult,
+    ClockAdvance,
+    ClockWatch,
     ClusterDrain,
     ClusterEndRestore,
     ClusterRebalance,
@@ -148,7 +151,7 @@ from tallymark_runtime.server.audited_changes import Actor, AuditedCoordinator, 
 from tallymark_runtime.server.frame_server import ServerConnection, call_deadline
 from tallymark_runtime.stores.connections import CATCH_UP_S, StoreConnections
 from tallymark_runtime.stores.requests import DirectQuestion, less_margin
-from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.clock import Clock, TestClock
 
 if TYPE_CHECKING:
     from tallymark_ingest.config import ServerConfig
@@ -169,6 +172,7 @@ class GatewayCalls:
         cluster: administration of the cluster's stores.
         runner: runs operations.
         audit_log: stores and lists its entries.
+        test_clock: moves the test clock; None without one.
     """
 
     def __init__(
@@ -184,6 +188,7 @@ class GatewayCalls:
         new_client: Callable[[], AsyncClient],
     ) -> None:
         coordinator = self._audited = AuditedCoordinator(coordinator, guard.access, clock, rng)
+        self.test_clock = ClockAdvances(clock, coordinator) if isinstance(clock, TestClock) else None
         self._clock = clock
         self._rng = rng
         self._partition_count = config.partition_count
@@ -377,6 +382,12 @@ class GatewayCalls:
             ClusterStatus | ClusterDrain | ClusterRebalance | ClusterReplace | ClusterEndRestore,
         ):
             return await self.cluster.answer(call)
+        if isinstance(call, ClockAdvance | ClockWatch):
+            if self.test_clock is None:
+                raise InvalidRequestError(NO_TEST_CLOCK)
+            if isinstance(call, ClockWatch):
+                return await self.test_clock.watchers.watch(connection, call)
+            return await self.test_clock.advance(call)
         if isinstance(
             call,
             QueryTotals

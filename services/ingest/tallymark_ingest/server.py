@@ -84,6 +84,8 @@ class GatewayServer(HandlerBase):
         address: "host:port" it listens on.
         core: holds the requests and appends in flight; telemetry and tests read it.
         cluster: administration of the cluster's stores.
+        bills: the scheduled jobs about bills.
+        test_clock: moves the test clock; None without one.
     """
 
     def __init__(
@@ -117,7 +119,8 @@ class GatewayServer(HandlerBase):
         )
         self._audited = AuditedChunks(self._calls.audit_log, coordinator, clock)
         self.cluster = self._calls.cluster
-        self._bills = BillSchedule(clock, self._calls.runner.connected, config.close_after_days)
+        self.test_clock = self._calls.test_clock
+        self.bills = BillSchedule(clock, self._calls.runner.connected, config.close_after_days)
         self._unimeter = UnimeterCalls(
             config.unimeter, guard.access, lambda: self.address, self._stores.nodes.inside
         )
@@ -153,12 +156,14 @@ class GatewayServer(HandlerBase):
             await self._calls.runner.start()
         if self._config.watches_cluster:
             self.cluster.watch()
-        self._bills.start()
+        self.bills.start()
         self._calls.moved_credits.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
         """Take nothing new, answer everything in flight (up to the deadline), then stop. Call it once."""
-        await self._bills.close()
+        if self.test_clock is not None:
+            await self.test_clock.close()
+        await self.bills.close()
         await self._calls.moved_credits.close()
         await self._calls.runner.close()
         await self._calls.audit_log.close()
@@ -271,6 +276,11 @@ class GatewayServer(HandlerBase):
             return self._topology()
         answer = await self._calls.answer(connection, call)
         return await super().on_call(connection, call) if answer is None else answer
+
+    def on_disconnect(self, connection: ServerConnection) -> None:
+        """Stop telling a client the time of the test clock."""
+        if self.test_clock is not None:
+            self.test_clock.watchers.forget(connection)
 
     # ------------------------------------------------------------ driving the core
 
@@ -472,6 +482,7 @@ class GatewayServer(HandlerBase):
             now_ns=self._now_ns(),
             dedup_window_ns=config.dedup_window_ns,
             cluster=config.lasting_id,
+            has_test_clock=self.test_clock is not None,
         )
 
     def _welcome(self) -> Welcome:

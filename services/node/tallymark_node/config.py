@@ -63,6 +63,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # How many processes `tallymark dev` runs: a number, or `auto` for one per core. Empty: as many as the data folder has
     # stores.
     processes: str = ""
+    # Gives a new data folder of `tallymark dev` a test clock that starts at this time: `now`, a date, or RFC 3339. The folder
+    # keeps the clock for ever.
+    test_clock: str = ""
 
     # --- Cluster
     # `etcd://host:port,…`. Without etcd: `embedded` in one store, and `tcp://host:port` of that store on all other nodes.

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
 from tallymark_node.config import ROLES, Settings
 from tallymark_node.data_folder import holds_store, store_count, store_folder
+from tallymark_node.dev_clock import do_due_work, open_clock
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
@@ -41,7 +43,7 @@ from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
 from tallymark_runtime.coordinator import CoordinatorService, FileCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import RealDisk
-from tallymark_runtime.system.clock import RealClock, SteadyClock
+from tallymark_runtime.system.clock import Clock, RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
@@ -173,7 +175,7 @@ async def roles_running(
         TallymarkError, OSError, DiskError: why a role can't start.
     """
     rng = new_random()
-    clock = SteadyClock(RealClock(), report)
+    clock: Clock = SteadyClock(RealClock(), report)
     # All roles but the gateway and the API listen on loopback.
     inner = "127.0.0.1:0"
     alone = msgspec.structs.replace(settings, advertise="", advertise_inside="")
@@ -181,6 +183,8 @@ async def roles_running(
         stack.enter_context(reachable_locally(asyncio.get_running_loop()))
         stack.enter_context(polling(settings.poll_us, clock))
         stack.push_async_callback(coordinator.close)
+        if isinstance(coordinator, FileCoordinator):
+            clock = await open_clock(settings, coordinator, clock, report)
         protection = await stack.enter_async_context(protected(settings, place.secret))
         monitor = await stack.enter_async_context(
             monitored(settings, clock, protection.context, protection.admission)
@@ -241,6 +245,8 @@ async def roles_running(
         stack.push_async_callback(end, gateway_task)
         if alerting is not None:
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
+            if gateway.test_clock is not None:
+                gateway.test_clock.due_work = partial(do_due_work, clock, stores, gateway, alerting)
         monitor.watch_ingest(gateway)
         counted = monitor.counted("api", fenced)
         http, http_task = await start_api(

@@ -43,6 +43,7 @@ from tallymark_protocol.messages import (
     Message,
     Welcome,
 )
+from tallymark_runtime.cluster.clock_record import ONE_PROCESS, check_no_test_clock
 from tallymark_runtime.cluster.move_switch import MoveCatalog
 from tallymark_runtime.cluster.records import CLUSTER, read_cluster
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
@@ -104,10 +105,13 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
     """
     _check_folders(Path(settings.data_dir))
     check_replication(settings, count)
+    if settings.test_clock:
+        raise InvalidRequestError(ONE_PROCESS)
     clock, secret = RealClock(), new_secret()
     async with contextlib.AsyncExitStack() as stack:
         coordinator = open_coordinator(settings)
         stack.push_async_callback(coordinator.close)
+        await check_no_test_clock(coordinator)
         settings = await with_stored_name(settings, coordinator)
         protection = await stack.enter_async_context(protected(settings, secret))
         moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))

@@ -26,6 +26,7 @@ from tallymark_node.roles import (
     store_config,
 )
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
+from tallymark_runtime.cluster.clock_record import ONE_PROCESS, check_no_test_clock
 from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
 from tallymark_runtime.cluster.records import CLUSTER
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
@@ -103,6 +104,8 @@ async def running(
     """
     if role not in ROLES:
         raise InvalidRequestError(f"there is no role {role!r}; there are: {', '.join(ROLES)}")
+    if settings.test_clock:
+        raise InvalidRequestError(ONE_PROCESS)
     rng, stop = new_random(), stop or asyncio.Event()
     clock = SteadyClock(RealClock(), report)
     listen = join_address(settings.host, settings.port)
@@ -122,6 +125,8 @@ async def running(
             if embedded is not None:
                 monitor.watch_coordinator(embedded)
             moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
+            if not is_etcd(settings.coordinator):  # no such data gets into etcd
+                await check_no_test_clock(coordinator)
             keys = await follow_keys(coordinator, clock)
             stack.push_async_callback(keys.close)
             _, for_nodes = protection.guards(keys, clock)
@@ -165,6 +170,8 @@ async def running(
         await _unless_stopped(
             _wait_coordinator(coordinator, settings, report, may_recover=is_etcd(settings.coordinator)), stop
         )
+        if not is_etcd(settings.coordinator):
+            await check_no_test_clock(coordinator)
         moving = await stack.enter_async_context(following_move(coordinator))
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)

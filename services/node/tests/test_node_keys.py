@@ -27,7 +27,7 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.grpc_endpoint import _check
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_protocol.messages import Call, FrameType, GetTopology, KeyToken, QueryJoins
+from tallymark_protocol.messages import Call, ClockWatch, FrameType, GetTopology, KeyToken, QueryJoins
 from tallymark_protocol.periods.boundaries import current_month
 from tallymark_protocol.rules.access import _RIGHTS, Right
 from tallymark_protocol.values.account_names import first_number
@@ -112,6 +112,8 @@ async def test_no_message_gets_through_without_a_key_that_covers_it(node):
         credentials = ["", "tm_false", token]
         if Right.CREDIT not in _RIGHTS.get(kind, ()):
             credentials.append(useless)
+        if kind is ClockWatch:  # the time, which every client with a key has to know
+            credentials = ["", "tm_false"]
         for credential in credentials:
             for address in (node.address, node.query_address, node.alerts_address, node.store_address):
                 code = await refusal(address, credential, call)
@@ -121,7 +123,7 @@ async def test_no_message_gets_through_without_a_key_that_covers_it(node):
 def test_every_message_has_its_right_or_is_for_nodes():
     """A new message is refused to all callers with keys until somebody gives it a right."""
     nodes = {kind for kind in typing.get_args(Call) if kind.__name__.startswith(("Store", "Coordinator"))}
-    assert set(_RIGHTS) | nodes | {GetTopology, QueryJoins} == set(typing.get_args(Call))
+    assert set(_RIGHTS) | nodes | {ClockWatch, GetTopology, QueryJoins} == set(typing.get_args(Call))
     assert not set(_RIGHTS) & nodes
 
 

@@ -351,6 +351,7 @@ class Client(BlockingCalls):
     bill = blocking(AsyncClient.bill)
     bills = iterating(AsyncClient.bills)
     close_bills = blocking(AsyncClient.close_bills)
+    advance_clock = blocking(AsyncClient.advance_clock)
     list_billed = iterating(AsyncClient.list_billed)
     hold = blocking(AsyncClient.hold)
 

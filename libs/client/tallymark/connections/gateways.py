@@ -8,9 +8,11 @@ arrives with the handshake. The client refreshes it every `refresh_seconds`, and
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
 from typing import Any, Final, Literal, TypeVar
 
 from tallymark.connections.delegation import Delegation
@@ -29,6 +31,8 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     PROTOCOL_VERSION_MIN,
+    ClockTime,
+    ClockWatch,
     FrameType,
     GetTopology,
     Hello,
@@ -51,6 +55,8 @@ _HELLO: Final = Hello(PROTOCOL_VERSION_MIN, PROTOCOL_VERSION, "tallymark-python"
 T = TypeVar("T", bound=Message)
 _log = logging.getLogger("tallymark")
 
+_WATCH_SECONDS: Final = 3_600.0  # the timeout of one wait for a test clock to move
+
 Role = Literal["ingest", "query", "alerts"]
 """The role of the node that is to answer a call."""
 
@@ -71,6 +77,7 @@ class Gateways(LinkOwner):
         rng: random.Random,
         *,
         on_up: Callable[[], None],
+        on_test_clock: Callable[[], Awaitable[None]] | None = None,
         identity: Identity = NOBODY,
         is_local: bool = False,
         inside: Callable[[str], str] | None = None,
@@ -97,6 +104,7 @@ class Gateways(LinkOwner):
         self._loop = loop
         self._rng = rng
         self._on_up = on_up  # called when chunks can be sent again
+        self._on_test_clock = on_test_clock  # awaited before and after each move of a test clock
         self._links: set[Link] = set()  # all links that stand, draining ones included
         self._node_links: dict[str, Link] = {}
         self._node_locks: dict[str, asyncio.Lock] = {}
@@ -106,6 +114,7 @@ class Gateways(LinkOwner):
         self._spread = rng.randrange(1 << 16)  # chooses among a role's nodes, for clients to spread over them
         self._connector: asyncio.Task[None] | None = None
         self._refresher: asyncio.Task[None] | None = None
+        self._clock_watcher: asyncio.Task[None] | None = None
         self._up = asyncio.Event()  # set while there is a link for chunks
         self._is_misled = False  # whether servers of another protocol answer at all addresses
         self._refreshing: asyncio.Task[None] | None = None
@@ -117,6 +126,11 @@ class Gateways(LinkOwner):
     def now_ns(self) -> int:
         """Return the server's time: ahead of it by at most the time that connecting took, and never behind."""
         return self._clock_ns() + self._offset_ns
+
+    @property
+    def has_test_clock(self) -> bool:
+        """Whether the last server that has answered has a test clock."""
+        return self.topology is not None and self.topology.has_test_clock
 
     async def wait_up(self, deadline: float) -> None:
         """Wait for a link for chunks.
@@ -227,6 +241,10 @@ class Gateways(LinkOwner):
             self.topology = welcome.topology
         if self._refresher is None:
             self._refresher = self._loop.create_task(self._keep_topology())
+        if self.has_test_clock:
+            if self._clock_watcher is not None:
+                self._clock_watcher.cancel()
+            self._clock_watcher = self._loop.create_task(self._watch_clock(link), context=Context())
         self._up.set()
         self._on_up()
 
@@ -237,6 +255,19 @@ class Gateways(LinkOwner):
             await asyncio.sleep(max(every, REFRESH_SECONDS_MIN))
             if self.link is not None:
                 self.refresh()
+
+    async def _watch_clock(self, link: Link) -> None:
+        """Follow a test clock while a link stands. Each call tells the server that the last answer has had its effect."""
+        seen = 0
+        with contextlib.suppress(TallymarkError):
+            while link is self.link:
+                began_ns, reply = self._clock_ns(), Reply(self._loop)
+                link.request(reply, _CALL, encode(ClockWatch(seen)), timeout_s=_WATCH_SECONDS)
+                found = decode(ClockTime, (await reply.future).body)
+                self._offset_ns = found.now_ns - found.waited_ns - began_ns
+                if found.announcement != seen and self._on_test_clock is not None:
+                    await self._on_test_clock()
+                seen = found.announcement
 
     # ------------------------------------------------------------ calls
 
@@ -386,7 +417,8 @@ class Gateways(LinkOwner):
     async def close(self) -> None:
         """Close all links; requests under way are lost."""
         self._closed = True
-        tasks = [task for task in (self._connector, self._refresher, self._refreshing) if task is not None]
+        own = self._connector, self._refresher, self._refreshing, self._clock_watcher
+        tasks = [task for task in own if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -405,7 +437,7 @@ class Gateways(LinkOwner):
         self._links.clear()
         self._node_links.clear()
         self.link = None
-        self._connector = self._refresher = self._refreshing = None
+        self._connector = self._refresher = self._refreshing = self._clock_watcher = None
 
 
 def details_repeated(error: TallymarkError) -> bool:

@@ -356,6 +356,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         if (
             time_ns is None
             and not self._is_node
+            and not self._gateways.has_test_clock
             and self._track_options.wall_ns() - settlement.tracked_ns > _LATE_NS
         ):
             time_ns = settlement.tracked_ns

@@ -185,16 +185,12 @@ class AsyncTakeCalls(AsyncTrackCalls):
         self, event: Event, call: IngestError, sent: list[Flight], *, has_own_id: bool
     ) -> None:
         """Queue the event of an unanswered take. An event with the caller's id stays as it is, because the caller may send it again."""
-        time_ns = None
         if has_own_id:
-            event, time_ns = (
-                replace(event, properties={**event.properties, UNCHECKED: "true"}),
-                self._track_options.wall_ns(),
-            )
+            event = replace(event, properties={**event.properties, UNCHECKED: "true"})
         try:
             tracker = self._start_tracker()
             with held_briefly(tracker.lock):
-                payload = tracker.append(event, time_ns)
+                payload = tracker.append(event, None, is_now=has_own_id)
         except TallymarkError:
             self._withdraw((event.account_id, event.metric_code, event.id), sent)
             raise

@@ -123,6 +123,8 @@ class Batches:
 
     async def _store_events(self, events: list[Tracked]) -> list[Refusal]:
         fresh, refused, end_ns = await self._in_time(events)
+        if self._client._gateways.has_test_clock:
+            fresh = [one.without_own_time() for one in fresh]
         return refused + await self._attempt(fresh, end_ns)
 
     async def _attempt(self, events: list[Tracked], end_ns: int) -> list[Refusal]:

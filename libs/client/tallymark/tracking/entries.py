@@ -47,6 +47,10 @@ class Tracked(msgspec.Struct, array_like=True, gc=False):
             self.account, self.metric, self.value, self.time_ns, self.properties, self.operation, id=event_id
         )
 
+    def without_own_time(self) -> Tracked:
+        """Return the event for a server with a test clock: without its time, if that came from the machine's clock."""
+        return msgspec.structs.replace(self, time_ns=None) if self.time_ns == self.tracked_ns else self
+
 
 class _Errand(msgspec.Struct, frozen=True, tag=str.lower):
     """An entry that needs a call of its own."""

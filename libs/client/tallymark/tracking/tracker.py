@@ -152,9 +152,12 @@ class Tracker:
         with self.lock:
             self._append(payload)
 
-    def append(self, event: Event, time_ns: int | None) -> bytes:
-        """Queue an event with a time, and return its payload. The caller holds the lock. Raises as `track`."""
-        payload = payload_of(event, self._wall_ns(), time_ns, f"{self._prefix}-{next(self._numbers)}")
+    def append(self, event: Event, time_ns: int | None, *, is_now: bool = False) -> bytes:
+        """Queue an event with a time, or with the present one, and return its payload. The caller holds the lock. Raises as `track`."""
+        now_ns = self._wall_ns()
+        payload = payload_of(
+            event, now_ns, now_ns if is_now else time_ns, f"{self._prefix}-{next(self._numbers)}"
+        )
         self._append(payload)
         return payload
 
@@ -355,6 +358,11 @@ class Tracker:
     def hurry(self) -> None:
         """Poll the queue now."""
         self._due.notify()
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last attempt to send has failed."""
+        return self._batches.error is not None
 
     async def wait_finished(self, deadline: float) -> bool:
         """Wait until the entries that are queued by now are stored or refused. Return False if the deadline or the end comes first."""

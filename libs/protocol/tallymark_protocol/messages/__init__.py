@@ -29,6 +29,7 @@ from tallymark_protocol.messages.base import *
 from tallymark_protocol.messages.bills import *
 from tallymark_protocol.messages.calls import *
 from tallymark_protocol.messages.caps import *
+from tallymark_protocol.messages.clock import *
 from tallymark_protocol.messages.cluster import *
 from tallymark_protocol.messages.corrections import *
 from tallymark_protocol.messages.erasures import *

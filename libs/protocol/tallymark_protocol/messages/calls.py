@@ -5,6 +5,7 @@ from tallymark_protocol.messages import (
     alerts,
     bills,
     caps,
+    clock,
     cluster,
     corrections,
     erasures,
@@ -106,6 +107,8 @@ Call = (
     | keys.KeyRequire
     | keys.KeyToken
     | keys.KeyRenewTokens
+    | clock.ClockAdvance
+    | clock.ClockWatch
     | cluster.StoreStatus
     | cluster.StoreDigest
     | cluster.StoreEndRestore

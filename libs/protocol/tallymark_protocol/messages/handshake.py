@@ -28,6 +28,7 @@ class Topology(Message, frozen=True):
     now_ns: int = 0  # as in `Welcome`, refreshed on long connections; 0: not given
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS  # for which the cluster remembers event ids
     cluster: str = ""  # an id that outlasts moves and restores; empty: not given
+    has_test_clock: bool = False
 
 
 class Welcome(Message, frozen=True):

@@ -32,6 +32,8 @@ from tallymark_protocol.messages import (
     Call,
     CapList,
     CapSet,
+    ClockAdvance,
+    ClockWatch,
     CloseRequest,
     ClosingStep,
     ClusterDrain,
@@ -264,6 +266,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     ClusterReplace: frozenset({Right.ADMIN}),
     ClusterRecover: frozenset({Right.ADMIN}),
     ClusterEndRestore: frozenset({Right.ADMIN}),
+    ClockAdvance: frozenset({Right.ADMIN}),
 }
 _OF_CUSTOMERS: Final = (
     QueryTotals,
@@ -324,6 +327,7 @@ _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
     ClusterReplace,
     ClusterRecover,
     ClusterEndRestore,
+    ClockAdvance,
 )
 _FOR_ALL_ACCOUNTS: Final = (
     *_FOR_ALL,
@@ -354,7 +358,7 @@ def check(grants: Grants, call: Call) -> None:
     Raises:
         NotAllowedError: the message says which right, account or metric is missing.
     """
-    if grants is EVERYTHING or isinstance(call, GetTopology):
+    if grants is EVERYTHING or isinstance(call, GetTopology | ClockWatch):
         return
     needed = _RIGHTS.get(type(call))
     if needed is None:

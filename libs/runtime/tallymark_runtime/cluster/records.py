@@ -13,7 +13,7 @@
     zone_data              the version of the time zone data that metrics use; see `catalogs.zones`
 
 Other modules define more records: `assignments` for replicas and their nodes, `placement` for a new cluster's initial plan,
-`move_switch` for a move to more partitions, `catalogs.operations` for operations and the audit log, and
+`move_switch` for a move to more partitions, `clock_record` for a test clock, `catalogs.operations` for operations and the audit log, and
 `catalogs.joins` for `joins/<account>` and `earlier_joins/<account>/<changes>`.
 `recovery.kinds` lists all kinds of records.
 """

@@ -36,6 +36,7 @@ AWAITED: Final = (
     b"sender_customers/",
     b"senders/",
     b"sources/",
+    b"test_clock",
     b"units/",
     b"webhook_total",
     b"webhooks/",

@@ -25,6 +25,7 @@ from tallymark_runtime.auth.access import ACCESS, KEYS, Access, Caller, KeyRecor
 from tallymark_runtime.catalogs.joins import JOINS_VERSION
 from tallymark_runtime.catalogs.operations import OperationRecord, put_record, record_key
 from tallymark_runtime.catalogs.plans import PLANS
+from tallymark_runtime.cluster.clock_record import TEST_CLOCK
 from tallymark_runtime.cluster.records import FEATURES, LOADS, METRICS, decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, Operation, Put, TxnResult
 from tallymark_runtime.coordinator.proxy import ForwardingCoordinator
@@ -127,10 +128,18 @@ def _change_of(call: Call, access: Access | None) -> _Change | None:
             return _Change(b"senders/", call.sender_id)
         case messages.SenderCustomers() if call.customers:
             return _Change(b"sender_customers/", accounts=list(call.customers))
+        case messages.ClockAdvance():
+            return _Change(TEST_CLOCK)
     return None
 
 
-_WITH_ORDER: Final = (messages.KeyRenewTokens, messages.SenderResume, messages.LoadApply, messages.LoadRevert)
+_WITH_ORDER: Final = (
+    messages.KeyRenewTokens,
+    messages.SenderResume,
+    messages.LoadApply,
+    messages.LoadRevert,
+    messages.ClockAdvance,
+)
 
 
 class _Pending:

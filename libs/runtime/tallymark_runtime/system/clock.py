@@ -1,7 +1,7 @@
 """The clock port: wall time for timestamps, and boot time for deadlines.
 
 This is the only module in the project that reads a clock. `RealClock` reads the system clocks, `SteadyClock` protects servers
-from wall clock jumps, and `ManualClock` is a fake that advances only on request.
+from wall clock jumps, `TestClock` is the clock that users' tests move, and `ManualClock` is a fake that advances only on request.
 
 Lease deadlines use boot time, which keeps running while the machine is suspended. With the event loop's clock, a resumed machine
 would trust a lease that expired long ago.
@@ -75,6 +75,33 @@ class SteadyClock:
         self._wall_ns = expected_ns if parted else wall_ns
         self._boot_ns = boot_ns
         return self._wall_ns
+
+
+class TestClock:
+    """Wall time that runs at the machine's pace, at a distance from the machine's time that tests raise (ADR 46).
+
+    Timeouts and leases go by `monotonic_ns`, which is the machine's.
+
+    Attributes:
+        machine: the machine's clock.
+        offset_ns: this clock's time minus the machine's.
+    """
+
+    __test__ = False  # pytest would collect the class by its name
+
+    def __init__(self, machine: Clock, offset_ns: int) -> None:
+        self.machine = machine
+        self.offset_ns = offset_ns
+        self.monotonic_ns = machine.monotonic_ns
+
+    def now_ns(self) -> int:
+        """Return the test's time in nanoseconds since the Unix epoch."""
+        return self.machine.now_ns() + self.offset_ns
+
+
+def machine_clock(clock: Clock) -> Clock:
+    """Return the clock for times that other programs compare with their own, also on a server with a test clock."""
+    return clock.machine if isinstance(clock, TestClock) else clock
 
 
 class ManualClock:

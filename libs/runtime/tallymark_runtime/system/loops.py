@@ -16,6 +16,7 @@ from tallymark_runtime.system.clock import Clock
 T = TypeVar("T")
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_POLL_S = 0.001
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -58,6 +59,12 @@ def share(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     task = asyncio.get_running_loop().create_task(work)
     task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
     return task
+
+
+async def poll_until(is_done: Callable[[], bool]) -> None:
+    """Wait until a condition holds. For a test clock, which waits for background work that signals nobody; the caller bounds the time."""
+    while not is_done():  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)
 
 
 async def _with_signals(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:

@@ -31,6 +31,7 @@ from tallymark_alerts.senders.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.ports import Outlet, SenderUsage
 from tallymark_alerts.senders.records import Sender, SenderCatalog, State, state_in, state_key
 from tallymark_alerts.senders.reporter import Reporter
+from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
@@ -44,9 +45,12 @@ from tallymark_protocol.messages import (
     SenderResume,
     SenderSettle,
 )
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.loops import poll_until
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
@@ -130,6 +134,9 @@ class Senders:
         # By sender its task, with the revision of the sender's record.
         self._tasks: dict[str, tuple[int, asyncio.Task[None]]] = {}
         self._main: asyncio.Task[None] | None = None
+        self._requests = 0  # how often `catch_up` has asked all senders for a run
+        self._requested = asyncio.Event()
+        self._served: dict[str, int] = {}  # by sender, `_requests` at the beginning of its last finished run
 
     async def start(self) -> None:
         """Learn the senders, and begin to report."""
@@ -150,6 +157,19 @@ class Senders:
         await self._client.close()
         await self._senders.close()
         await self._customers.close()
+
+    async def catch_up(self) -> int:
+        """Run every sender now, on a cluster's only instance. Return when they should run again. Raises TallymarkError."""
+        await self._senders.renew()
+        await self._customers.renew()
+        if not self._senders.found:
+            return TIME_END_NS
+        self._requests += 1
+        requested, self._requested = self._requested, asyncio.Event()
+        requested.set()
+        self._changed.set()
+        await poll_until(lambda: all(self._served.get(one) == self._requests for one in self._senders.found))
+        return (self._clock.now_ns() - DELAY_NS) // DAY_NS * DAY_NS + DAY_NS + DELAY_NS
 
     async def answer(self, call: SenderCall) -> Message:
         """Answer a call about senders."""
@@ -217,6 +237,7 @@ class Senders:
         beside: list[asyncio.Task[None]] = []
         try:
             while True:
+                requests, requested = self._requests, self._requested
                 try:
                     metric, problem = await metric_and_problem(self._coordinator, sender_id, sender)
                     if metric is not None and reporter is None:
@@ -252,8 +273,12 @@ class Senders:
                 except Exception:
                     self.run_failures += 1
                     _log.exception("a run of the sender %s failed", sender_id)
-                await asyncio.sleep(self._config.interval_s * (1 + 0.1 * self._rng.random()))
+                self._served[sender_id] = requests
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self._config.interval_s * (1 + 0.1 * self._rng.random())):
+                        await requested.wait()
         finally:
+            self._served.pop(sender_id, None)
             for task in beside:
                 task.cancel()
             if reporter is not None:

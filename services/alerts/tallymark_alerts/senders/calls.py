@@ -61,6 +61,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
+from tallymark_runtime.cluster.clock_record import check_not_live
 from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
 from tallymark_runtime.cluster.records import SENDERS, decode_value, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
@@ -129,6 +130,7 @@ class SenderCalls:
             UnavailableError: the cluster can't answer now.
         """
         kind = _checked(call)
+        check_not_live(self._clock, call.secret)
         url = call.url or KINDS[kind].url
         check_url(url, allow_private=self._allow_private)
         metric = await read_metric(self._coordinator, call.metric_code)

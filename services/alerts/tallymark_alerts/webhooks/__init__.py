@@ -18,8 +18,10 @@ import msgspec
 
 from tallymark_alerts.webhooks.calls import WebhookCall, WebhookCalls
 from tallymark_alerts.webhooks.coordinator_records import Webhook
+from tallymark_alerts.webhooks.delivery import Endpoint
 from tallymark_alerts.webhooks.delivery_counters import WebhookCounters
 from tallymark_alerts.webhooks.lookups import Lookups
+from tallymark_alerts.webhooks.outbox import Outbox
 from tallymark_alerts.webhooks.owners import Owners
 from tallymark_alerts.webhooks.ports import AlertReader, Sender
 from tallymark_alerts.webhooks.retry_schedule import Schedule
@@ -33,9 +35,11 @@ from tallymark_protocol.messages import (
     WebhookList,
     WebhookRedeliver,
 )
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.loops import poll_until
 from tallymark_runtime.system.randomness import secret_bytes
 
 __all__ = ["WEBHOOK_CALLS", "Webhooks", "WebhooksConfig"]
@@ -136,6 +140,19 @@ class Webhooks:
     async def answer(self, call: WebhookCall) -> Message:
         """Answer a call about webhooks."""
         return await self.calls.answer(call)
+
+    async def catch_up(self) -> int:
+        """Try all deliveries that are due, on a cluster's only instance. Return when the next retry is due. Raises TallymarkError."""
+        owners = self.owners
+        await owners.webhooks.renew()
+
+        def outboxes() -> list[tuple[Endpoint, Outbox]]:
+            return [(one, one.outbox) for one in owners.endpoints.values() if one.outbox is not None]
+
+        await poll_until(lambda: {one.webhook_id for one, _ in outboxes()} == set(owners.webhooks.ids()))
+        return min(
+            [TIME_END_NS, *await asyncio.gather(*(one.catch_up(outbox) for one, outbox in outboxes()))]
+        )
 
     def problem(self) -> str:
         """Return in a sentence why webhooks and alert readers should use another instance; "" if this one works."""

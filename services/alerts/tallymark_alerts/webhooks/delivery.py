@@ -26,7 +26,10 @@ from tallymark_alerts.webhooks.progress import RETRY_FIRST_S, RETRY_MOST_S, Prog
 from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind, failure
 from tallymark_alerts.webhooks.shared import Shared
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.messages import AlertRecord, AlertsBatch
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.system.clock import machine_clock
+from tallymark_runtime.system.loops import poll_until
 
 _log = logging.getLogger(__name__)
 
@@ -92,6 +95,28 @@ class Endpoint:
         self._news.set()
         self._room.set()
 
+    async def catch_up(self, outbox: Outbox) -> int:
+        """Try all deliveries that are due, including those of unread alerts. Return when the next retry is due. Raises TallymarkError."""
+        shared = self._shared
+
+        def next_ns() -> int:
+            return TIME_END_NS if self._is_held(outbox) else outbox.next_ns() or TIME_END_NS
+
+        while True:
+            room = 0 if self._is_held(outbox) else pending_max(shared.webhooks) - outbox.outstanding
+            found = 0
+            if room > 0:
+                batch = await self._next_batch(outbox, room, wait_s=0.0)
+                outbox.take(batch, shared.clock.now_ns())
+                found = len(batch.alerts)
+            is_idle = not (found or self._under_way or self._finding) and next_ns() > shared.clock.now_ns()
+            self._wake()
+            if is_idle:
+                return next_ns()
+            await poll_until(
+                lambda: not (self._under_way or self._finding) and next_ns() > shared.clock.now_ns()
+            )
+
     async def run(self) -> None:
         """Deliver until cancelled.
 
@@ -145,7 +170,7 @@ class Endpoint:
     # ------------------------------------------------------------ reading
 
     async def _read(self, outbox: Outbox) -> None:
-        shared, webhook = self._shared, self._webhook
+        shared = self._shared
         delay_s = RETRY_FIRST_S
         while True:
             room = pending_max(shared.webhooks) - outbox.outstanding
@@ -154,13 +179,7 @@ class Endpoint:
                 await self._wait(self._room, self._poll_s())
                 continue
             try:
-                batch = await shared.reader.next_batch(
-                    account_ids=webhook.account_ids,
-                    metric_codes=webhook.metric_codes,
-                    since=dict(outbox.positions),
-                    limit=min(room, READ_MAX),
-                    wait_s=READ_WAIT_S,
-                )
+                batch = await self._next_batch(outbox, room, wait_s=READ_WAIT_S)
             except TallymarkError as error:
                 _log.info("no alerts for the webhook %s: %s", self.webhook_id, error)
                 await asyncio.sleep(delay_s)
@@ -175,6 +194,15 @@ class Endpoint:
                 self._dirty.set()
             if not batch.alerts:
                 await asyncio.sleep(_EMPTY_S)
+
+    async def _next_batch(self, outbox: Outbox, room: int, *, wait_s: float) -> AlertsBatch:
+        return await self._shared.reader.next_batch(
+            account_ids=self._webhook.account_ids,
+            metric_codes=self._webhook.metric_codes,
+            since=dict(outbox.positions),
+            limit=min(room, READ_MAX),
+            wait_s=wait_s,
+        )
 
     def _is_paused(self, outbox: Outbox) -> bool:
         return bool(outbox.paused) or outbox.letters >= letters_max(self._shared.webhooks)
@@ -228,9 +256,10 @@ class Endpoint:
     async def _attempt(self, outbox: Outbox, delivery: Delivery, alert: AlertRecord) -> None:
         shared = self._shared
         began_ns, began = shared.clock.now_ns(), shared.clock.monotonic_ns()
+        signed_ns = machine_clock(shared.clock).now_ns()  # receivers refuse a time that is far from theirs
         try:
             body = message.body_of(alert)
-            outcome = await self._sender.post(self._signer.headers(alert.id, began_ns, body), body)
+            outcome = await self._sender.post(self._signer.headers(alert.id, signed_ns, body), body)
         except asyncio.CancelledError:
             outbox.put_back(delivery, began_ns)
             raise

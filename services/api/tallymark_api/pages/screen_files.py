@@ -21,6 +21,7 @@ _SECURITY: Final = (
 _PATHS: Final = {"index.html": "/", "customer.html": "/customer"}
 _SCRIPTS: Final = {"index.html": "main.js", "customer.html": "customer.js"}
 _MODULES: Final = b"<!-- MODULES -->"
+_TEST_CLOCK: Final = b'<meta name="test-clock">\n'
 _IMPORT: Final = re.compile(rb'^import .* from "\./([a-z]+\.js)";$', re.MULTILINE)
 _TYPES: Final = {
     "html": "text/html",
@@ -31,13 +32,16 @@ _TYPES: Final = {
 _PICTURES: Final = {".png": "image/png", ".jpg": "image/jpeg", ".jpeg": "image/jpeg", ".svg": "image/svg+xml"}
 
 
-def screen_files(frames: Sequence[str], color: str = "", logo: str = "") -> dict[str, tuple[str, bytes, str]]:
+def screen_files(
+    frames: Sequence[str], color: str = "", logo: str = "", *, has_test_clock: bool = False
+) -> dict[str, tuple[str, bytes, str]]:
     """Return the files by their paths, each with its type and its content security policy.
 
     Args:
         frames: origins of sites that may show a customer's page in a frame.
         color: of the bars on a customer's page; "": Tallymark's.
         logo: the path of a picture for that page; "": none.
+        has_test_clock: whether the pages ask for the server's time, and show it.
 
     Raises:
         InvalidRequestError: the picture can't be read.
@@ -56,7 +60,9 @@ def screen_files(frames: Sequence[str], color: str = "", logo: str = "") -> dict
         is_framed = name == "customer.html" and frames
         security = _SECURITY + (" ".join(frames) if is_framed else "'none'")
         if name.endswith(".html"):
-            content = content.replace(_MODULES, _preloads(contents, _SCRIPTS[name]))
+            content = content.replace(
+                _MODULES, _TEST_CLOCK * has_test_clock + _preloads(contents, _SCRIPTS[name])
+            )
         found[_PATHS.get(name, f"/screens/{name}")] = (_TYPES[name.rpartition(".")[2]], content, security)
     return found
 

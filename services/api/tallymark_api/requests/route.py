@@ -47,6 +47,7 @@ class ApiContext(NamedTuple):
     )  # held while customers of accounts are stored
     key_clients: KeyClients | None = None
     stripe: StripeFollower | None = None  # None unless Stripe is followed
+    has_test_clock: bool = False
 
 
 class Call(msgspec.Struct, frozen=True):

@@ -143,6 +143,8 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
         clouds = cloud_events_of(piece, content_type, call.headers, has_lines=has_clouds)
         if clouds is None:
             given, refused = events_of(piece, content_type)
+            if context.has_test_clock:
+                given = [(index, _without_own_time(item)) for index, item in given]
         else:
             given, refused, metrics = await _counted(context, clouds)
             counting |= metrics
@@ -156,6 +158,10 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
     ):
         reader.refuse_uncovered()
     return reader.reading(counting)
+
+
+def _without_own_time(item: NewEvent) -> NewEvent:
+    return msgspec.structs.replace(item, time=_ABSENT) if values.is_own_time(item.time) else item
 
 
 class Reader:

@@ -51,6 +51,7 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
         list(schemas),
         None if covered is None else [*covered],
         names_accounts=call.grants.accounts is not None,
+        now_ns=context.now_ns(),
     )
     found: FileRead = await reader.ask(wanted, call.body, seconds=limits.FILE_SECONDS)
     return Reading(ReadFile(found, reader), _needs(call, found))

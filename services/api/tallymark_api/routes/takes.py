@@ -200,13 +200,14 @@ async def settle(context: ApiContext, call: Call) -> Answer:
         await context.client.release(account, wanted.feature, wanted.id, timeout=limits.CALL_SECONDS)
         return Answer(204)
     used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
+    time = None if context.has_test_clock and values.is_own_time(wanted.time) else wanted.time
     await context.client.settle(
         account,
         wanted.feature,
         wanted.id,
         used,
         properties=wanted.properties,
-        timestamp=None if wanted.time is None else to_ns(wanted.time),
+        timestamp=None if time is None else to_ns(time),
         timeout=limits.CALL_SECONDS,
     )
     return Answer(204)

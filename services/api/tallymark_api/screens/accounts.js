@@ -6,6 +6,7 @@ import { allowance } from "./allowances.js";
 import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike } from "./api.js";
 import { capSection } from "./caps.js";
 import { sparkline } from "./chart.js";
+import { nowMs } from "./clock.js";
 import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
 import { h, link, moment, table } from "./elements.js";
@@ -42,7 +43,7 @@ async function usage(account, settings) {
 /** Returns a drawing of what an account has drawn from a feature on the last days; nothing where rates depend on dimensions. */
 async function curve(account, { draws, time_zone: zone }, metrics) {
   if (!draws.length || draws.some((draw) => draw.by || !metrics.some(({ code }) => code === draw.metric))) return null;
-  const to = daysLater(day(Date.now(), zone), 1);
+  const to = daysLater(day(nowMs(), zone), 1);
   const courses = await each(draws, ({ metric }) => ask("/v1/usage", { account, metric, from: daysLater(to, -CURVE_DAYS), to, by: "day" }));
   const bars = courses[0].rows.map((_, place) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[place]?.total ?? 0), 0) }));
   return [sparkline(bars), h("p", { class: "soft" }, `the last ${CURVE_DAYS} days`)];
@@ -50,7 +51,7 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
 
 /** Returns what an account has used of some features in its last months, the newest first. */
 async function months(account, features, billing) {
-  const [from, to] = [-MONTHS_DAYS, 40].map((count) => new Date(Date.now() + count * 86_400_000).toISOString());
+  const [from, to] = [-MONTHS_DAYS, 40].map((count) => new Date(nowMs() + count * 86_400_000).toISOString());
   const rows = await each(features, async ({ code, time_zone: own }) => {
     // A feature from a release that kept no months has none.
     const found = await ask("/v1/feature-usage", { account, feature: code, from, to }).catch((error) => (error.status === 400 ? { months: [] } : Promise.reject(error)));

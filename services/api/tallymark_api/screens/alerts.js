@@ -1,6 +1,7 @@
 // The alerts screen: totals and features that reached an alert threshold.
 
 import { ask, metricOf } from "./api.js";
+import { nowMs } from "./clock.js";
 import { h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
 import { live } from "./parts.js";
@@ -28,7 +29,7 @@ async function zoneOf({ account, feature, metric }, known) {
 
 /** Returns an account's alerts of the last days, the newest first. */
 async function alertsOf(account) {
-  const from = new Date(Date.now() - DAYS * 86_400_000).toISOString();
+  const from = new Date(nowMs() - DAYS * 86_400_000).toISOString();
   const found = [];
   let cursor = "";
   do {

@@ -1,5 +1,7 @@
 // The client for the HTTP API. The key is stored only in this browser tab.
 
+import { followClock } from "./clock.js";
+
 const KEY = "tallymark-key";
 const ANSWER_MS = 60_000; // longer than the server lets a request wait for its turn and its answer
 
@@ -41,6 +43,7 @@ export async function textOf(path, parameters = {}, { method = "GET", document: 
   const given = Object.fromEntries(Object.entries(parameters).filter(([, value]) => value !== ""));
   const signal = method === "GET" ? AbortSignal.timeout(ANSWER_MS) : undefined;
   const answer = await fetch(addressOf(path, given), { method, headers: headers(), body: body && JSON.stringify(body), signal }).catch(() => Promise.reject(silence()));
+  followClock(answer);
   const text = await answer.text().catch(() => Promise.reject(silence()));
   if (!answer.ok) throw problemOf(answer.status, text);
   return text;

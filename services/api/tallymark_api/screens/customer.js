@@ -6,6 +6,7 @@ import { allowance } from "./allowances.js";
 import { ask, ifForbidden, key, rights } from "./api.js";
 import { capSection } from "./caps.js";
 import { chart } from "./chart.js";
+import { nowText } from "./clock.js";
 import { badge, figure, h } from "./elements.js";
 import { change, dateIn, day, number, speak, time } from "./format.js";
 import { showFreshness } from "./freshness.js";
@@ -113,7 +114,7 @@ function ownMonths() {
 }
 
 function months() {
-  const present = new Date().toISOString().slice(0, 7);
+  const present = nowText().slice(0, 7);
   const choose = (text, count) => h("button", { type: "button", click: () => {
     const wanted = later(month ?? present, count);
     month = wanted < present ? wanted : undefined;

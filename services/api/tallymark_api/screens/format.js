@@ -1,5 +1,7 @@
 // Formats numbers and times for display. Totals are decimal strings of any length, and are never converted to floats for display.
 
+import { nowMs } from "./clock.js";
+
 /** Returns how many decimals a number has that is given as text. */
 export const decimals = (text) => (/^-?\d+\.(\d+)$/.exec(text ?? "")?.[1] ?? "").length;
 
@@ -97,7 +99,7 @@ export const time = (instant, zone) =>
 
 /** Returns an instant in a zone as in "1 January", with the time unless it is midnight, and with the year if it is a year or more away. */
 export function dayInWords(instant, zone) {
-  const year = Math.abs(Date.parse(instant) - Date.now()) >= 365 * 86_400_000 ? "numeric" : undefined;
+  const year = Math.abs(Date.parse(instant) - nowMs()) >= 365 * 86_400_000 ? "numeric" : undefined;
   const date = new Intl.DateTimeFormat("en-GB", { timeZone: zone, day: "numeric", month: "long", year }).format(new Date(instant));
   const clock = time(instant, zone).slice(11, 16);
   return clock === "00:00" ? date : `${date} at ${clock}`;

@@ -1,5 +1,6 @@
-// Shows when a screen's figures were read, and warns while they can't be refreshed.
+// Shows when a screen's figures were read, and warns while they can't be refreshed. Shows the time of a test clock.
 
+import { hasTestClock, nowText } from "./clock.js";
 import { h } from "./elements.js";
 
 const [CHECK_MS, PATIENCE_MS] = [1_000, 10_000]; // a request that takes longer counts as unanswered until its answer comes
@@ -9,10 +10,18 @@ const clock = (ms) => new Date(ms).toLocaleString("sv", Date.now() - ms < 43_200
 /** Returns why a section's figures are out of date; "" if they aren't. */
 const troubleOf = ({ readAt, askedAt, failure }) => (readAt && (failure || (Date.now() - askedAt > PATIENCE_MS && "the server is slow to answer"))) || "";
 
+function showTestClock(main) {
+  const shown = main.querySelector(":scope > .test-clock") ?? h("p", { class: "test-clock question wide" });
+  const text = `Test clock: ${nowText().slice(0, 16).replace("T", " ")} UTC. This server is for tests.`;
+  if (shown.textContent !== text) shown.textContent = text;
+  if (!shown.isConnected) main.prepend(shown);
+}
+
 /** Says at the end of the screen how old its oldest figures are, and at its top if they are out of date. */
 export function showFreshness() {
   const main = document.querySelector("main:not([aria-busy], .sign-in)");
   if (!main) return;
+  if (hasTestClock) showTestClock(main);
   main.openedAt ??= Date.now();
   const sections = [...main.querySelectorAll("[data-live]")];
   const troubles = sections.map(troubleOf);

@@ -1,5 +1,6 @@
 // The date range that a screen shows: a year, a month, a day, or any range. Dates are in the metric's zone, and a range excludes its end.
 
+import { nowMs } from "./clock.js";
 import { address, h, link } from "./elements.js";
 import { dateIn, day } from "./format.js";
 
@@ -29,7 +30,7 @@ export const nameOf = (period) => (period.length === 7 ? dateIn(`${period}-01`, 
 export const monthOf = (period) => new Date(Date.parse(period.start) + 15 * 3_600_000).toISOString().slice(0, 7);
 
 /** Returns the present month in a zone. */
-export const thisMonth = (zone) => day(Date.now(), zone).slice(0, 7);
+export const thisMonth = (zone) => day(nowMs(), zone).slice(0, 7);
 
 /** Returns the range [from, to), what it is called, and the settings of a screen's address that stand for it. */
 function range(from, to, name, settings, filters = {}) {
@@ -73,7 +74,7 @@ function rangeBefore(span) {
 
 /** Returns the range before, for comparison. While a range goes on, that is only the part with as many days, today included. */
 export function before(span, zone) {
-  const today = day(Date.now(), zone);
+  const today = day(nowMs(), zone);
   const earlier = rangeBefore(span);
   if (today < span.from || today >= span.to) return earlier;
   const to = daysLater(earlier.from, daysBetween(span.from, today) + 1);
@@ -93,7 +94,7 @@ export function spanLinks(span, zone, parts, more = {}, fields = []) {
   const to = (settings) => ({ ...more, ...settings, ...span.filters });
   const around = (period ? [period.slice(0, 4), period.slice(0, 7)] : [span.from.slice(0, 4)]).filter((one) => one.length < (period?.length ?? 10));
   const date = (name, text, value) => h("label", {}, text, h("input", { type: "date", name, value, required: true }));
-  const isPast = period && first(later(period, 1)) <= day(Date.now(), zone);
+  const isPast = period && first(later(period, 1)) <= day(nowMs(), zone);
   return h("div", { class: "row wide spans" },
     h("nav", { class: "row", "aria-label": "Period" },
       period && link(parts, "←", to({ period: later(period, -1) }), { "aria-label": `Before ${span.name}` }),

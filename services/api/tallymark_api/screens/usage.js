@@ -2,6 +2,7 @@
 
 import { ask } from "./api.js";
 import { chart } from "./chart.js";
+import { nowText } from "./clock.js";
 import { address, figure, h, link, share, table } from "./elements.js";
 import { change, day, difference, many, number, time } from "./format.js";
 import { each, live } from "./parts.js";
@@ -46,7 +47,7 @@ export async function shownSpan(settings, metrics, account) {
 /** Returns the bars of a chart: a row for each hour, day or month, which leads to the same screen for that time. */
 export async function course(metric, account, span, parts) {
   const { rows } = await ask("/v1/usage", { metric: metric.code, account, ...asked(span), by: span.by });
-  const now = new Date().toISOString();
+  const now = nowText();
   return rows.filter((row) => row.period.start <= now || row.count).map((row) => {
     const date = day(row.period.start, metric.time_zone);
     if (span.by === "hour") return { name: time(row.period.start, metric.time_zone).slice(span.days > 1 ? 5 : 11, 16), total: row.total, count: row.count };
@@ -72,7 +73,7 @@ export function totals(metric, account, span, parts) {
   const question = { metric: metric.code, account, limit: account ? undefined : "0" };
   const sum = live("Total", async () => {
     const [now, then] = await Promise.all([span, earlier].map((one) => ask("/v1/usage", { ...question, ...asked(one) })));
-    const isRunning = now.period.end === null || now.period.end > new Date().toISOString();
+    const isRunning = now.period.end === null || now.period.end > nowText();
     const amount = now.amount !== undefined && `${unitOf(metric)} · ${number(now.amount)} ${isRunning ? "now" : "at the end"}`;
     const facts = [amount, unitOf(metric) !== "events" && many(now.count, "event"), now.accounts !== undefined && many(now.accounts, "account"), hasUsage(then) ? `before: ${number(then.total)} (${earlier.name})` : `no usage before (${earlier.name})`, hasUsage(then) && change(now.total, then.total)];
     return [

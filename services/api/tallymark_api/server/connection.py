@@ -17,8 +17,11 @@ from tallymark_api import limits
 from tallymark_api.server.request import Request
 from tallymark_api.server.request_parser import RequestParser
 from tallymark_documents.problems import problem
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
 from tallymark_runtime.admission.callers import CallerKind
 from tallymark_runtime.admission.connections import AdmittedConnection
+from tallymark_runtime.system.clock import TestClock
 
 _UNDER_WAY: Final = math.inf
 # The parser gets bytes up to the first blank line between these two positions, so few pipelined requests wait parsed.
@@ -59,6 +62,19 @@ class DateHeader:
             self._line = f"Date: {formatdate(self._now_ns() // 10**9, usegmt=True)}\r\n".encode()
             self._until = now + _DATE_S
         return self._line
+
+
+class DateAndClockHeaders(DateHeader):
+    """The machine's `Date`, and the time of a test clock."""
+
+    def __init__(self, clock: TestClock) -> None:
+        super().__init__(clock.machine.now_ns)
+        self._test_clock = clock
+
+    def line(self) -> bytes:
+        """Return both headers' lines."""
+        now = rfc3339(self._test_clock.now_ns() // 1_000 * 1_000)
+        return super().line() + f"{TEST_CLOCK_HEADER}: {now}\r\n".encode()
 
 
 class HttpConnection(asyncio.Protocol):

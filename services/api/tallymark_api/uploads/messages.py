@@ -22,6 +22,7 @@ class FileToRead(msgspec.Struct, frozen=True, tag=True):
     schemas: list[MetricSchema]  # all metrics
     covered: list[str] | None  # the metrics that the sender's key covers; None: all
     names_accounts: bool  # whether the answer has the file's accounts
+    now_ns: int  # by the server's clock
 
 
 class FileRead(msgspec.Struct, frozen=True, tag=True):

@@ -66,7 +66,6 @@ from tallymark_framing.identity import Identity
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_runtime.network.tls import CertificateFiles, node_context
-from tallymark_runtime.system.clock import RealClock
 from tallymark_runtime.system.system_calls import peak_memory_bytes
 
 # Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request in flight.
@@ -251,7 +250,7 @@ def _read(body: bytes, wanted: FileToRead) -> _Read | CloudFile:
         # Of the load that the file replaces, nothing is left.
         named = {code: MetricPreview() for code in existing if code == said.metric}
         return CloudFile(None, {}, existing, FilePreview(metrics=named))
-    now_ns = RealClock().now_ns()
+    now_ns = wanted.now_ns
     if said.metric is None and said.metric_column is None:
         events = read_cloud_file(table, every, check, now_ns)
         if events is not None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_runtime.cluster.clock_record import ONE_PROCESS, TEST_CLOCK
 from tallymark_runtime.cluster.epochs import raise_base
 from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE
 from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent
@@ -31,6 +32,8 @@ async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[by
         InvalidRequestError: there is a cluster, or a key that the restore doesn't write.
         UnavailableError: the coordinator can't be reached.
     """
+    if any(item.key == TEST_CLOCK for item in items):
+        raise InvalidRequestError(f"{ONE_PROCESS}: restore it without a coordinator")
     there = (await coordinator.range(b"")).items
     found = [item.key for item in there]
     if CLUSTER in found:

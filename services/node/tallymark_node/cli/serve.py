@@ -62,6 +62,13 @@ _LAST_NEWS_S = (
     help="TOML file with settings.",
 )
 @click.option(
+    "--test-clock",
+    is_flag=False,
+    flag_value="now",
+    metavar="[TIME]",
+    help="Give a new data directory a clock that tests can move forward. It starts at TIME, such as 2027-01-01, or now.",
+)
+@click.option(
     "--apply",
     "definitions",
     type=click.Path(dir_okay=False, path_type=Path),

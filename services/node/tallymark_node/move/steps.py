@@ -36,6 +36,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, ServerError, UnavailableError
 from tallymark_protocol.values.partitions import Move
 from tallymark_runtime.catalogs.erasures import ERASURES, Erasure
+from tallymark_runtime.cluster.clock_record import check_no_test_clock
 from tallymark_runtime.cluster.move_switch import Stage, Switch
 from tallymark_runtime.cluster.records import (
     CLUSTER,
@@ -210,6 +211,7 @@ class Mover:
                     "the new coordinator already has a cluster: give an unused prefix with --new-coordinator-prefix, or another etcd"
                 )
             await check_free(self._plan.coordinator, [])
+            await check_no_test_clock(await self._old.coordinator())
         cluster, began = await self._old.patiently(self._checked_cluster)
         count = self._plan.partition_count
         wanted = msgspec.structs.replace(cluster, partition_count=count, format_version=MOVED_VERSION)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
 import json
 from collections.abc import Awaitable, Callable, Mapping
@@ -12,6 +13,9 @@ import aiohttp
 from aiohttp import web
 
 from tallymark_node.stand_in.account import Object, StripeAccount, listed
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
 from tallymark_runtime.system.clock import RealClock
 from tallymark_runtime.system.randomness import secret_bytes
 
@@ -33,6 +37,7 @@ class StandIn:
     Attributes:
         url: where it listens.
         webhook_url: where events go.
+        ahead_s: by how much the account's time is ahead of the machine's, to follow the server's test clock.
         on_response: awaited between reading the objects and sending them, for tests that delay or fail a response.
     """
 
@@ -44,6 +49,7 @@ class StandIn:
         self._runner = web.ServerRunner(web.Server(self._handle), shutdown_timeout=0.1)
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=20))
         self._customers: dict[str, str] = {}  # by the account that an action has named
+        self.ahead_s = 0
 
     async def start(self, port: int = 0) -> None:
         """Listen. Raises OSError."""
@@ -58,7 +64,7 @@ class StandIn:
 
     async def deliver(self, event: Object) -> int:
         """Post an event, signed as in https://docs.stripe.com/webhooks#verify-manually. Return the status; 0 for none."""
-        body, now_s = json.dumps(event).encode(), self.account.now_s()
+        body, now_s = json.dumps(event).encode(), self.account.now_s() - self.ahead_s
         signature = hmac.new(WEBHOOK_SECRET.encode(), b"%d.%s" % (now_s, body), "sha256").hexdigest()
         headers = {"Stripe-Signature": f"t={now_s},v1={signature}", "Content-Type": "application/json"}
         try:
@@ -72,8 +78,15 @@ class StandIn:
         events, self.account.events = self.account.events, []
         return [(event["type"], await self.deliver(event)) for event in events]
 
+    async def _follow_test_clock(self) -> None:
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError, InvalidRequestError):
+            async with self._session.options(self.webhook_url) as response:
+                if time := response.headers.get(TEST_CLOCK_HEADER):
+                    self.ahead_s = (to_ns(time) - RealClock().now_ns()) // 10**9
+
     async def _handle(self, request: web.BaseRequest) -> web.Response:
         if request.method == "POST" and not request.path.startswith("/v1/"):
+            await self._follow_test_clock()
             text = self._act(
                 request.path, {name: str(value) for name, value in (await request.post()).items()}
             )
@@ -187,7 +200,8 @@ def _error(kind: type[web.HTTPClientError], message: str) -> web.HTTPClientError
 async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None:
     """Run a stand-in until cancelled. Raises OSError if it can't listen."""
     clock = RealClock()
-    stand_in = StandIn(StripeAccount(lambda: clock.now_ns() // 10**9, secret_bytes(4).hex()), webhook_url)
+    account = StripeAccount(lambda: clock.now_ns() // 10**9 + stand_in.ahead_s, secret_bytes(4).hex())
+    stand_in: StandIn = StandIn(account, webhook_url)
     try:
         await stand_in.start(port)
         say(

@@ -25,6 +25,7 @@ from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.account_months import is_monthly
 from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, Period
 from tallymark_protocol.periods.timelines import unit_runs
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.cells import signed
@@ -67,14 +68,22 @@ class ThresholdWatch:
     def __init__(self, store: Store, reads: PartitionReads) -> None:
         self._store = store
         self._reads = reads
+        self._checking = asyncio.Lock()
         # By partition, epoch, uid and version of the metric, and period.
         self._known: dict[tuple[int, int, int, int, tuple[int, int]], _Known] = {}
 
     async def run(self) -> None:
-        """Look again and again, until the store stops."""
+        """Check again and again, until the store stops."""
         loop = asyncio.get_running_loop()
         while True:
-            began_s, before, self._known = loop.time(), self._known, {}
+            began_s = loop.time()
+            await self.check()
+            await asyncio.sleep(max(POLL_S, _REST * (loop.time() - began_s)))
+
+    async def check(self) -> int:
+        """Write the totals that have reached thresholds. Return when time alone may bring another total to one."""
+        async with self._checking:
+            before, self._known = self._known, {}
             for number, partition in sorted(self._store.partitions.items()):
                 for record, period in self._watched(partition):
                     key = number, partition.epoch, record.uid, record.version, period
@@ -85,7 +94,7 @@ class ThresholdWatch:
                         await self._check_thresholds(partition, record, period, known)
                     except TallymarkError as error:  # no room, no leadership, or damage
                         _log.info("partition %d: the threshold check is delayed: %s", number, error)
-            await asyncio.sleep(max(POLL_S, _REST * (loop.time() - began_s)))
+            return min((known.next_ns for known in self._known.values()), default=TIME_END_NS)
 
     def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
         """Return the metrics and billing periods to look at, the earlier period first."""

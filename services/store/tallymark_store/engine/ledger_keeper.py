@@ -266,16 +266,21 @@ class LedgerKeeper:
 
     def _poll(self) -> None:
         self._timer = None
-        led = [
+        if self._led():
+            self.watch(_AGAIN_S if self.write_due() else POLL_S)
+
+    def _led(self) -> list[Partition]:
+        return [
             partition
             for _, partition in sorted(self._store.partitions.items())
             if partition.epoch
             and partition.error is None
             and any(record.books for record in partition.judged.ledger.features)
         ]
-        found = [self._catch_up(partition) for partition in led]
-        if led:
-            self.watch(_AGAIN_S if any(found) else POLL_S)
+
+    def write_due(self) -> bool:
+        """Write what is due in each partition; return whether accounts were reviewed, so that more may be due."""
+        return any([self._catch_up(partition) for partition in self._led()])  # noqa: C419 - all have their turn
 
     def _catch_up(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""

@@ -1,0 +1,54 @@
+"""`POST /v1/clock/advance`: moves a test clock."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark_api import limits
+from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+
+
+class Advance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A duration, or a time. Without either, the clock stays, and only the work that is due is done."""
+
+    months: Annotated[int, Meta(description="Calendar months in UTC. The other parts are added to them.")] = 0
+    days: float = 0
+    hours: float = 0
+    minutes: float = 0
+    seconds: float = 0
+    to: Annotated[str | None, Meta(description="RFC 3339, or a date for its start in UTC.")] = None
+
+
+class ClockOut(msgspec.Struct, frozen=True):
+    """The test clock."""
+
+    now: Annotated[str, Meta(description="Its time: RFC 3339.")]
+
+
+async def advance(context: ApiContext, call: Call) -> Answer:
+    """Move the clock."""
+    now = await context.client.advance_clock(
+        **msgspec.structs.asdict(call.document), timeout=limits.CALL_SECONDS
+    )
+    return Answer(200, ClockOut(rfc3339(to_ns(now))))
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/clock/advance",
+        "Move the test clock forward",
+        advance,
+        {200: ClockOut},
+        ADMINISTERING,
+        body=Advance,
+        may_lack_body=True,
+        finishes=True,
+        description="Responds when everything that was due has happened. Only a server that was started with "
+        "`tallymark dev --test-clock` has a test clock.",
+    )
+]

@@ -1,0 +1,182 @@
+"""A server with a test clock: its folder, its route and its rights."""
+
+import asyncio
+import sys
+
+import aiohttp
+import pytest
+
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+    MetricSchema,
+    NotAllowedError,
+    PeriodType,
+)
+from tallymark_ingest import clock_watchers
+from tallymark_node import dev, processes, run
+from tallymark_node.backup.keys import check_free
+from tallymark_node.config import Settings
+from tallymark_protocol.messages import CallOrder, ClockAdvance, ClockTime
+from tallymark_runtime.cluster.clock_record import TEST_CLOCK
+from tallymark_runtime.coordinator import KeyValue
+
+ADMIN = "an-admin-key-of-sufficient-length"
+CALLS = MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+
+
+def settings(folder, **more):
+    return Settings(port=0, data_dir=str(folder), partition_count=1, **more)
+
+
+async def date_of(client):
+    return (await client.advance_clock()).date().isoformat()
+
+
+async def test_only_a_new_folder_gets_a_test_clock(tmp_path):
+    async with dev.running(settings(tmp_path)) as node, AsyncClient(node.address) as client:
+        with pytest.raises(
+            InvalidRequestError, match="no test clock: start one with `tallymark dev --test-clock`"
+        ):
+            await client.advance_clock(days=1)
+    with pytest.raises(InvalidRequestError, match="created without a test clock"):
+        async with dev.running(settings(tmp_path, test_clock="now")):
+            pass
+
+
+@pytest.mark.ci
+async def test_a_folder_and_its_backup_keep_the_clock_and_only_dev_serves_them(tmp_path):
+    data, said = tmp_path / "data", []
+    async with (
+        dev.running(settings(data, test_clock="2040-01-01")) as node,
+        AsyncClient(node.address) as client,
+    ):
+        await client.metrics.create(CALLS)
+        await client.advance_clock(days=45)
+        await client.ingest(Event("acme", "calls", 3))
+        await command("--server", node.address, "cluster", "backup", tmp_path / "backups")
+    await command("cluster", "restore", tmp_path / "backups", "--data-dir", tmp_path / "restored")
+    for folder in (data, tmp_path / "restored"):
+        async with dev.running(settings(folder), said.append) as node, AsyncClient(node.address) as client:
+            assert await date_of(client) == "2040-02-15"
+            assert (await client.query_realtime("acme", "calls")).total == 3
+    assert sum("its test clock is at 2040-02-15" in line for line in said) == 2
+
+    live = {"stripe_key": "rk_live_1", "stripe_url": "http://127.0.0.1:9"}
+    for server, cause in (
+        (dev.running(settings(data, test_clock="2041-01-01")), "has started at 2040-01-01"),
+        (dev.running(settings(data, **live)), "no live Stripe key"),
+        (processes.running(settings(data), 2, print), "in one process"),
+        (run.running("store", settings(data), print), "in one process"),
+        (run.running("store", settings(tmp_path / "new", test_clock="now"), print), "in one process"),
+    ):
+        with pytest.raises(InvalidRequestError, match=cause):
+            async with server:
+                pass
+    with pytest.raises(InvalidRequestError, match="restore it without a coordinator"):
+        await check_free(None, [KeyValue(TEST_CLOCK, b"", 1, 1, 1)])
+
+
+async def command(*words):
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "tallymark_node.main", *map(str, words)
+    )
+    assert await process.wait() == 0
+
+
+async def test_a_move_needs_the_right_admin_is_logged_and_counts_once(tmp_path):
+    async with (
+        dev.running(settings(tmp_path, test_clock="2027-01-01", admin_key=ADMIN)) as node,
+        AsyncClient(node.address, key=ADMIN) as admin,
+    ):
+        await admin.keys.require()
+        made = await admin.keys.create("app", allow=["ingest", "read", "manage", "credit"])
+        async with AsyncClient(node.address, key=made.secret) as app:
+            with pytest.raises(NotAllowedError, match="admin"):
+                await app.advance_clock(days=1)
+            call = ClockAdvance(CallOrder(7, 1), months=2)
+            await asyncio.gather(*(admin._call(call, ClockTime, None) for _ in range(3)))
+            await admin.advance_clock(days=1)
+            await admin._call(call, ClockTime, None)
+            await app.metrics.create(CALLS)
+            await app.ingest(Event("acme", "calls", 1))
+            assert (await app.bill("acme")).month == "2027-03"
+        assert await date_of(admin) == "2027-03-02"
+        assert [one.kind async for one in admin.operations.list()].count("clock_advance") == 2
+
+
+@pytest.mark.ci
+async def test_a_client_that_hangs_delays_one_stop(tmp_path, monkeypatch):
+    monkeypatch.setattr(clock_watchers, "PATIENCE_S", 0.2)
+    async with (
+        dev.running(settings(tmp_path, test_clock="2027-01-01", close_after_days=1)) as node,
+        AsyncClient(node.address) as client,
+        AsyncClient(node.address) as hanging,
+    ):
+        woken, calls = asyncio.Event(), []
+
+        async def hang():
+            calls.append(None)
+            await woken.wait()
+
+        await client.advance_clock()
+        hanging._gateways._on_test_clock = hang
+        await client.advance_clock(months=3)
+        assert len(calls) == 1
+        woken.set()
+        assert await date_of(hanging) == "2027-04-01"
+
+
+@pytest.mark.ci
+async def test_over_http_one_route_moves_the_clock_and_a_clients_own_times_follow_it(tmp_path):
+    async with (
+        dev.running(settings(tmp_path, test_clock="2040-01-01")) as node,
+        AsyncClient(node.address) as client,
+        aiohttp.ClientSession(f"http://{node.api_address}") as http,
+    ):
+
+        async def post(path, document, **headers):
+            async with http.post(path, json=document, headers=headers) as response:
+                assert response.headers["Tallymark-Test-Clock"].startswith("2040-")
+                assert "2040" not in response.headers["Date"]
+                return response.status, await response.json(content_type=None)
+
+        await client.metrics.create(CALLS)
+        await client.features.create(Feature("api", [Draw("calls")], default=Allowance(100)))
+        for _ in range(2):
+            status, found = await post("/v1/clock/advance", {"days": 45}, **{"Idempotency-Key": "once"})
+            assert (status, found["now"][:10]) == (200, "2040-02-15")
+        own, given = "2026-12-01T00:00:00-00:00", "2040-01-20T00:00:00Z"
+        await post(
+            "/v1/events",
+            [
+                {"account": "acme", "metric": "calls", "value": value, "time": time}
+                for value, time in ((1, own), (2, given))
+            ],
+        )
+        await client.hold("acme", "api", 10, id="job")
+        await post(
+            "/v1/reservations/settle",
+            {"account": "acme", "feature": "api", "id": "job", "used": {"calls": 4}, "time": own},
+        )
+        assert [(await client.bill("acme", month)).usage[0].total for month in ("2040-01", "2040-02")] == [
+            2,
+            5,
+        ]
+
+        for document, cause in (
+            ({"days": -1}, "only moves forward"),
+            ({"to": "2040-01-01"}, "only moves forward"),
+            ({"to": "2041-01-01", "days": 1}, "either"),
+            ({"days": 1e300}, "must be numbers"),
+            ({"months": 10**30}, "at most 3,700 days"),
+            ({"weeks": 1}, "weeks"),
+        ):
+            status, found = await post("/v1/clock/advance", document)
+            assert (status, cause in found["detail"]) == (400, True), found
+        assert await date_of(client) == "2040-02-15"

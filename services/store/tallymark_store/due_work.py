@@ -1,0 +1,40 @@
+"""Does at once the work that time alone makes due in a store. A test clock asks for that; otherwise timers do the same (ADR 46)."""
+
+from __future__ import annotations
+
+from tallymark_core.layouts import LedgerCounters
+from tallymark_protocol.periods.bill_periods import bill_at
+from tallymark_protocol.periods.boundaries import month_of
+from tallymark_protocol.periods.zones import UTC
+from tallymark_store.composition import StoreParts
+
+
+async def catch_up(parts: StoreParts) -> int:
+    """Write and fold the reviews, recounts and reached thresholds that are due. Return when more are due. Raises TallymarkError."""
+    store, now_ns = parts.store, parts.store.clock.now_ns()
+    while store.bookkeeper.write_due():
+        pass
+    for partition in store.partitions.values():
+        await parts.recounts.catch_up(partition, partition.judged.ledger.stale())
+    await _fold_all(parts)
+    next_ns = await parts.threshold_watch.check()
+    await _fold_all(parts)
+    ledgers = (partition.judged.ledger for partition in store.partitions.values())
+    reviews = [ledger.tables.counters.item(LedgerCounters.DUE_NS) for ledger in ledgers if ledger.features]
+    return min([next_ns, *(due_ns for due_ns in reviews if due_ns > now_ns)])
+
+
+def bill_end_after(parts: StoreParts, time_ns: int) -> int:
+    """Return the first end of any account's bill after an instant."""
+    ends = [month_of(time_ns, UTC).end_ns]
+    for partition in parts.store.partitions.values():
+        billings = partition.judged.ledger.billings
+        accounts = set(billings.rows["account"].tolist())
+        ends += (bill_at(billings.months_of(account), time_ns).end_ns for account in accounts)
+    return min(ends)
+
+
+async def _fold_all(parts: StoreParts) -> None:
+    for partition in parts.store.partitions.values():
+        await parts.store.wait_committed(partition, partition.log_end)
+        await parts.store.wait_applied(partition)
