@@ -29,6 +29,7 @@ TESTED_ELSEWHERE = {
     "guides/grow.md": "tests/scenarios/test_move_page.py",
     "guides/kubernetes.md": "tests/containers/manifests.py",
     "guides/opentelemetry.md": "tests/clients/test_opentelemetry.py",
+    "guides/test-your-billing.md": "tests/scenarios/test_testing_page.py",
     "reference/javascript.md": "tests/clients/test_javascript.py",
     "reference/webhooks.md": "services/alerts/tests/test_alerts_webhook_end_to_end.py",
 }

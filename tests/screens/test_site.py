@@ -19,6 +19,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 FIRST_PAGES = {
     "streaming": "guides/stream.html",
     "streamed": "guides/stream.html",
+    "unit test": "guides/test-your-billing.html",
     "prepaid": "guides/prepaid-credits.html",
 }
 # Clears the last results, types a query until the index is loaded, and returns the address of the first result.

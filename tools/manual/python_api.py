@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import tallymark
+from tallymark.testing import Server
 from tools.manual.markdown import fields_of, table
 
 _HEAD = """\
 # Python API
 
-Everything that `from tallymark import …` provides. [Python](python.md) explains clients, units and retries.
+Everything that `from tallymark import …` provides, and `Server` from `tallymark.testing`. [Python](python.md) explains clients, units and retries.
 
 `Client` has the methods of `AsyncClient` without `await`. So do its parts, such as `client.metrics`. These classes are the blocking
 counterparts of the asynchronous ones below:"""
@@ -107,3 +108,4 @@ def page() -> Iterator[str]:
             if inspect.isfunction(thing):
                 yield _signature(thing)
             yield _text(thing)
+    yield from _class("Server", Server)

@@ -39,10 +39,19 @@ FSYNC_IS_DURABLE: Final = _FULL_SYNC is None
 
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 _MADV_WIPEONFORK: Final = 18  # of Linux; the module `mmap` doesn't name it
+_is_disposable = False
+
+
+def skip_syncs() -> None:
+    """Make `sync_file` do nothing, in a process whose data is deleted when it ends. On macOS each sync takes milliseconds."""
+    global _is_disposable  # noqa: PLW0603
+    _is_disposable = True
 
 
 def sync_file(descriptor: int) -> None:
     """Make the content and the attributes of an open file or folder durable. Raises OSError."""
+    if _is_disposable:
+        return
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)

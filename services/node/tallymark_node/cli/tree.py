@@ -39,6 +39,7 @@ from tallymark_node.cli.recover import recover
 from tallymark_node.cli.send import level, send
 from tallymark_node.cli.senders import senders
 from tallymark_node.cli.serve import bench, demo, dev, run
+from tallymark_node.cli.servers_for_tests import servers_for_tests
 from tallymark_node.cli.statements import statement
 from tallymark_node.cli.status import status
 from tallymark_node.cli.stripe import check_stripe, stripe_stand_in
@@ -137,7 +138,7 @@ def assemble(root: click.Group) -> None:
     for path, command in visible_commands(root):
         if command is not root:
             command.epilog = "\b\nExample:\n" + "\n".join(f"  {line}" for line in examples_of(path, command))
-    for command in SHORT:
+    for command in (*SHORT, servers_for_tests):
         root.add_command(command)
     for command in _HIDDEN:
         alias = copy.copy(command)
