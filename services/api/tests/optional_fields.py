@@ -8,7 +8,6 @@ ALL_ROUTES = {f"{route.method} {route.path}": route for route in ROUTES + OTHER_
 PAST, FUTURE = "2026-11-01T00:00:00Z", "2126-11-01T00:00:00Z"
 # By name. A value that can name other accounts or metrics than `acme` and `gb` does.
 VALUES = {
-    "seconds": 1,
     **dict.fromkeys(["description", "reason", "author", "name", "id", "id_prefix", "event_name"], "a"),
     **dict.fromkeys(["time", "from", "starts_at", "since", "start", "eventFrom", "when"], PAST),
     **dict.fromkeys(["to", "expires_at", "ends_at", "trial_ends_at"], FUTURE),
