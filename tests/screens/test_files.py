@@ -57,6 +57,27 @@ async def test_a_file_without_a_column_of_accounts_is_loaded(screen):
     assert (await client.query("lime", "wide", ALL_TIME)).total == 7
 
 
+@pytest.mark.long
+async def test_conditions_are_chosen_typed_and_removed(screen):
+    """A condition that keeps no row can be taken back."""
+    client, page = screen
+    jobs = {"a": "kiwi", "a.1": "kiwi", "b": "lime", "c": "fig", "d": "date", "e": "pear"}
+    rows = [f"{job},{name},2025-04-01,5" for job, name in jobs.items()]
+    await drop(page, "jobs.csv", "job_id,customer,day,calls", *rows)
+    await press(page, "job_id=*: every row counts")
+    await page.text_with("1 event is identical to an earlier event")
+    await press(page, "Remove job_id=*")
+    await press(page, "job_id!=*.*: only rows without '.' in job_id count")
+    for condition, shown in (("customer=plum", "Count 5 events"), ("customer=kiwi", "no row meets")):
+        await page.text_with(shown)
+        await page.fill("where", condition)
+        await page.click("Add the condition")
+    await page.text_with("5 rows are excluded by the filter")
+    await press(page, "Count 1 event")
+    await page.text_with("The file counts")
+    assert (await client.query(None, "calls", ALL_TIME)).total == 5
+
+
 async def test_the_preview_names_sealed_rows_and_a_later_refusal_its_line(screen):
     """The preview also offers to round, and warns of a no-break space."""
     client, page = screen

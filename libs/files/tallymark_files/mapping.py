@@ -18,6 +18,18 @@ class Measure(msgspec.Struct, frozen=True):
     only: tuple[str, ...] = ()  # what it says of them
 
 
+class Condition(msgspec.Struct, frozen=True):
+    """What a row's cell must match for the row to count, or must not match."""
+
+    column: str
+    pattern: str  # `*` stands for any characters, and `\*` for a star
+    is_negated: bool = False
+
+    def __str__(self) -> str:
+        """Return the condition as a caller writes it."""
+        return f"{self.column}{'!=' if self.is_negated else '='}{self.pattern}"
+
+
 class Mapping(msgspec.Struct, frozen=True, kw_only=True):
     """A file's columns, by their meaning."""
 
@@ -37,6 +49,7 @@ class Mapping(msgspec.Struct, frozen=True, kw_only=True):
     preset: str = ""  # the name of the export whose columns these are
     # Whether a row without a value is no usage. If not, it is refused.
     leaves_out_empty: bool = False
+    where: tuple[Condition, ...] = ()  # which rows count
 
     def columns(self) -> set[str]:
         """Return the columns that are read."""
@@ -50,6 +63,7 @@ class Mapping(msgspec.Struct, frozen=True, kw_only=True):
             self.operation,
             *(m.value for m in self.measures),
             *(m.only_in for m in self.measures),
+            *(condition.column for condition in self.where),
         ]
         return {name for name in (*named, *(column for _, column in self.properties)) if name is not None}
 
@@ -60,6 +74,8 @@ class Manner(msgspec.Struct, frozen=True, kw_only=True):
     date_order: str = ""  # dmy or mdy
     time_unit: str = ""  # of numbers: s, ms, us, ns, days; iso: numbers are no times
     decimal_sign: str = ""
+    duration_format: str = ""  # of durations with two parts: hh:mm or mm:ss
+    duration_unit: str = ""  # in which durations count; "": seconds, unless something suggests another unit
     zone: str | None = None  # of times without one; None: the mapping's, or the metric's
     rounds: bool = False  # whether values with more decimals than the metric has are rounded
     is_scaled: bool = False  # whether a metric without decimals takes values with six

@@ -361,7 +361,8 @@ def test_columns_are_known_by_name_and_cells(text, events):
 
 def test_a_duration_in_another_unit_is_refused():
     """01:30:00 in a column of hours isn't 5400 of them."""
-    assert list(events_of("customer,day,hours\na,2026-11-01,01:30:00\n")[1]) == [2]
+    with pytest.raises(UnclearError, match="hours, suggests another unit"):
+        events_of("customer,day,hours\na,2026-11-01,01:30:00\n")
     text = "customer,day,duration\na,2026-11-01,00:03:30\na,2026-11-01,7\n"
     assert list(events_of(text)[1]) == [2]
 

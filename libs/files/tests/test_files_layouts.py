@@ -22,17 +22,17 @@ from .test_files_events import MIDNIGHT, metrics
 DAY = "2026-11-24"
 
 
-def totals_of(text, existing=(), *, manner=None, delimiter=None, **said):
+def totals_of(text, existing=(), *, manner=None, delimiter=None, rows=None, **said):
     """Return a file's totals by account, and the reasons of its refused rows by line."""
     known, manner = metrics(*existing), manner or Manner()
-    table, said = arranged(table_of(text, delimiter=delimiter), Said(**said), known)
+    table, said = arranged(table_of(text, delimiter=delimiter, rows=rows), Said(**said), known)
     forms = Forms(table, manner)
     plan = make_plan(table, said, manner, forms, known, "usage", can_search=True, creates=True)
     check_values(table, plan)
     reader = EventReader(table, plan.mapping, manner, plan.schemas, forms)
     totals, refused = Counter(), {}
-    for rows in table.rows(plan.mapping.columns()):
-        batch = reader.read(rows)
+    for some in table.rows(plan.mapping.columns()):
+        batch = reader.read(some)
         refused |= {row.line: row.reason for row in batch.rejected}
         for part in batch.events:
             for place, account in enumerate(part.accounts):
@@ -337,5 +337,6 @@ def test_names_that_differ_only_in_case_stay_and_get_a_warning():
     assert totals == {"ACME": 1, "acme": 2, "kiwi": 3}
     (warning,) = name_warnings([*totals, 42])
     assert "'ACME' and 'acme' differ only in case" in warning
+    assert "the form of their letters" in name_warnings(["ab", "\uff41\uff42"])[0]
     warnings = name_warnings(["Öz", "öz", "ÖZ", *"abcdABCD"])
     assert (len(warnings), warnings[-1]) == (4, "further names that accounts have in different case: 2")

@@ -1,6 +1,8 @@
 """`/v1/files`: the same reading of files as by the command."""
 
 import gzip
+import json
+from urllib.parse import quote
 
 import pytest
 
@@ -147,3 +149,20 @@ def test_a_header_with_bytes_that_are_no_text_costs_no_row(api):
     body = "account,tokens,größe,time,".encode() + b"note\xee\nacme,5,1,2026-11-01,x\n"
     status, look, _ = api("POST", "/v1/files/preview?encoding=utf-8&metric=tokens&value=tokens", body=body)
     assert (status, look["rows"], look["rejected"]) == (200, 1, 0), look
+
+
+def test_filters_durations_and_lists_are_parameters(api):
+    """`where` may be repeated, and a question's choices are its values."""
+    jobs = [
+        {"job_id": job, "customer": "optics", "start": "2025-04-01", "elapsed": elapsed}
+        for job, elapsed in (("7", "01:30"), ("7.batch", "01:30"), ("8", "00:10"))
+    ]
+    body = json.dumps({"queues": [{"size": 1}], "data": [{"n": 3, "jobs": jobs}]}).encode()
+    query = "metric=queued&value=jobs.elapsed&duration_unit=minutes&where=jobs.job_id!%3D8"
+    for parameter in ("rows", "where", "duration_format"):
+        status, question, _ = api("POST", f"/v1/files/preview?{query}", body=body)
+        assert (status, question["parameter"]) == (400, parameter)
+        query += f"&{parameter}={quote(question['choices'][0]['value'])}"
+    status, loaded, _ = api("POST", f"/v1/files?{query}", body=body)
+    assert (status, loaded["stored"], loaded["left_out"], loaded["warnings"]) == (200, 1, 2, [])
+    assert api("GET", "/v1/usage?account=optics&metric=queued&period=all")[1]["total"] == "90"

@@ -238,3 +238,14 @@ def test_no_load_is_begun_that_cant_be_whole(api, tally, tmp_path, metrics):
     path.write_text(json.dumps(event(1, kind=metrics, tokens=5, user="a")))
     assert "has no loads" in tally("ingest", path, "--yes", "--load", "history", status=2).stderr
     assert api("GET", f"/v1/metrics/{metrics}_tokens/loads")[1]["loads"] == []
+
+
+def test_a_filter_selects_events(api, tally, tmp_path, metrics):
+    """By an attribute or by their data, in the command and over HTTP."""
+    path = tmp_path / "events.jsonl"
+    lines = [event(n, kind=metrics, tokens=10**n, model=model) for n, model in enumerate("xyz")]
+    done = load(tally, path, lines, "--where", "data.model=x")
+    assert (done["rows"], done["filtered"], totals(api, metrics)) == (3, 2, ["1", "1"])
+    done = api("POST", "/v1/files?where=id!%3D2", body=path.read_bytes())[1]
+    assert (done["rows"], done["left_out"], totals(api, metrics)) == (3, 1, ["11", "2"])
+    assert api("POST", "/v1/files?where=data.modell%3Dx", body=path.read_bytes())[0] == 400

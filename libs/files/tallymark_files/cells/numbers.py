@@ -28,6 +28,7 @@ from tallymark_files.cells.columns import (
     missing_in,
     whole_numbers,
 )
+from tallymark_files.cells.durations import DURATION_CELL, UNSAID, Durations, is_duration, needs_unit
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.values.scale import scale
@@ -43,7 +44,10 @@ _GROUPED = {
 _GROUP_MARKS = re.compile(
     r"(?<=[0-9])[ '\u2019_](?=[0-9]{3})"
 )  # between thousands, besides points and commas
-_DURATION = re.compile(r"([0-9]{1,6}):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)")  # hours, minutes, seconds
+# The only durations that make a column one of numbers unasked. Others, such as `PT1H` or `10:30`, are often
+# labels.
+_DURATION = re.compile(r"[0-9]{1,6}:[0-5][0-9]:[0-5][0-9](?:\.[0-9]+)?")
+_PLAIN_CELL: Final = r"^\s*[-+]?[0-9.,]*[1-9][0-9.,]*\s*$"  # a number other than 0, which has a unit
 # Money as people and their spreadsheets write it. The signs of dollars stand for the currency that they mean alone.
 _CURRENCIES: Final = {
     "$": "USD", "US$": "USD", "CA$": "CAD", "C$": "CAD", "A$": "AUD", "NZ$": "NZD", "HK$": "HKD", "S$": "SGD", "R$": "BRL",
@@ -117,12 +121,12 @@ def sign_shown(text: str) -> str | None:
     return "?" if _UNCLEAR.fullmatch(digits) and not exponent else sign
 
 
-def decimal_of(text: str, sign: str) -> Decimal:
-    """Read a number whose decimal sign is known, or a duration such as 00:03:25 as its seconds. Raises CellError."""
-    if duration := _DURATION.fullmatch(text.strip()):
-        return int(duration[1]) * 3_600 + int(duration[2]) * 60 + Decimal(duration[3])
+def decimal_of(text: str, sign: str, durations: Durations = UNSAID) -> Decimal:
+    """Read a number whose decimal sign is known, or a duration such as 00:03:25. Raises CellError."""
     match = _NUMBER.fullmatch(tidy(text))
     if match is None:
+        if (amount := durations.amount_of(text)) is not None:
+            return amount
         raise CellError(f"{text!r:.60} is not a number")
     digits = match[2]
     other = "," if sign == "." else "."
@@ -191,7 +195,14 @@ class SignSearch:
         )
 
 
-def read_numbers(cells: pa.Array, sign_of: Callable[[], str], decimals: int, *, rounds: bool = False) -> Read:
+def read_numbers(
+    cells: pa.Array,
+    sign_of: Callable[[], str],
+    decimals: int,
+    *,
+    rounds: bool = False,
+    durations: Durations = UNSAID,
+) -> Read:
     """Read a column as whole numbers, each the written one times 10^decimals.
 
     Args:
@@ -200,6 +211,7 @@ def read_numbers(cells: pa.Array, sign_of: Callable[[], str], decimals: int, *, 
         decimals: how many decimals a value keeps.
         rounds: whether a number with more decimals is rounded, half to even. If not, it is a problem, unless only a float's noise
             is lost.
+        durations: how they are read.
     """
     with suppress(pa.ArrowInvalid):
         whole = whole_numbers(cells)
@@ -211,22 +223,27 @@ def read_numbers(cells: pa.Array, sign_of: Callable[[], str], decimals: int, *, 
     if sign == ".":
         with suppress(pa.ArrowInvalid):
             return _read_decimals(cells, decimals)
-    return by_distinct(cells, partial(_scaled, sign=sign, decimals=decimals, rounds=rounds))
+    return by_distinct(
+        cells, partial(_scaled, sign=sign, decimals=decimals, rounds=rounds, durations=durations)
+    )
 
 
-def unclear_durations(column: str, cells: pa.Array) -> dict[int, str]:
-    """Return which cells have durations where plain numbers may have another unit than seconds: by the column's name, or beside them."""
-    are_durations = pc.match_substring_regex(cells, r"^\s*[0-9]+:[0-5][0-9]:[0-5][0-9]").fill_null(False)
-    count = pc.sum(are_durations).as_py()
-    if not count:
+def has_plain_numbers(cells: pa.Array) -> bool:
+    """Return whether a column has a number other than 0 that is no duration."""
+    return bool(pc.any(pc.match_substring_regex(cells, _PLAIN_CELL)).as_py())
+
+
+def unclear_durations(cells: pa.Array, conflict: str) -> dict[int, str]:
+    """Return the durations that can't count in seconds: beside plain numbers, or for a `conflict`."""
+    may_be = pc.match_substring_regex(cells, DURATION_CELL).fill_null(False)
+    if not pc.any(may_be).as_py() or not (conflict or has_plain_numbers(cells)):
         return {}
-    has_unit = re.search("hour|stunde|min|day|tag", column.lower()) is not None
-    if not has_unit and count == len(cells) - cells.null_count:
-        return {}
-    return {
-        place: f"{cells[place].as_py()!r:.40} would be counted in seconds, but {column} seems to have another unit: write plain numbers"
-        for place in np.flatnonzero(are_durations.to_numpy(zero_copy_only=False)).tolist()
+    conflict = conflict or "the plain numbers in its column may have another unit"
+    texts = {
+        place: cells[place].as_py()
+        for place in np.flatnonzero(may_be.to_numpy(zero_copy_only=False)).tolist()
     }
+    return {place: needs_unit(text, conflict) for place, text in texts.items() if is_duration(text)}
 
 
 def _read_decimals(cells: pa.Array, decimals: int) -> Read:
@@ -239,8 +256,10 @@ def _read_decimals(cells: pa.Array, decimals: int) -> Read:
     return Read(values, missing, {})
 
 
-def _scaled(text: str, sign: str, decimals: int, rounds: bool) -> int:
-    number = decimal_of(text, sign)
+def _scaled(text: str, sign: str, decimals: int, rounds: bool, durations: Durations) -> int:
+    number = decimal_of(text, sign, durations)
+    if durations.unit and is_duration(text):
+        text = f"{text.strip()} in {durations.unit}"
     exponent = number.as_tuple().exponent
     assert isinstance(exponent, int), "the pattern of numbers has no infinity"
     if exponent < -decimals and number.adjusted() < 20:  # larger ones are refused below
@@ -274,7 +293,7 @@ def _is_noise(number: Decimal, rounded: Decimal) -> bool:
         return +number == rounded
 
 
-def size_of(cells: pa.Array, sign: str) -> tuple[int, int]:
+def size_of(cells: pa.Array, sign: str, durations: Durations = UNSAID) -> tuple[int, int]:
     """Return how many decimals a column's numbers have at most, and how many digits before them."""
     if sign == ".":
         try:
@@ -287,7 +306,7 @@ def size_of(cells: pa.Array, sign: str) -> tuple[int, int]:
         if text is None or is_missing_value(text):
             continue
         try:
-            number = decimal_of(text, sign).normalize()
+            number = decimal_of(text, sign, durations).normalize()
         except CellError:
             continue
         exponent = number.as_tuple().exponent

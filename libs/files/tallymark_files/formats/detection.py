@@ -15,6 +15,7 @@ from tallymark_files.cells.text_encoding import UTF8, as_utf8, check_encoding, e
 from tallymark_files.formats.csv_table import CsvTable, is_rejected
 from tallymark_files.formats.json_limits import with_limits
 from tallymark_files.formats.json_table import (
+    JsonTable,
     has_lines,
     is_json,
     is_rejected_json,
@@ -40,6 +41,7 @@ class Form(msgspec.Struct, frozen=True, kw_only=True):
     delimiter: str | None = None
     sheet: str | None = None  # of a workbook
     member: str | None = None  # of a zip archive
+    rows: str | None = None  # of JSON: the list whose entries are the rows
 
 
 def open_table(source: SourceFile, form: Form, *, unpacked_max: int | None = None) -> Table:
@@ -55,6 +57,10 @@ def open_table(source: SourceFile, form: Form, *, unpacked_max: int | None = Non
         InvalidRequestError: the file has no table.
     """
     table = _open(source, form, unpacked_max)
+    if form.rows is not None and not isinstance(table, JsonTable):
+        raise InvalidRequestError(
+            "--rows names a list in JSON, and the file has no JSON: leave the option out"
+        )
     if len(table.names) > COLUMNS_MAX:
         raise InvalidRequestError(
             f"the file's rows have {len(table.names):,} columns, and at most {COLUMNS_MAX:,} are read: is this a table?"
@@ -147,7 +153,7 @@ def _open_text(
             with opener() as stream:
                 yield with_limits(stream)
 
-        return json_table(checked, text, doubt, can_search=not source.is_live, **growing)
+        return json_table(checked, text, doubt, can_search=not source.is_live, rows=form.rows, **growing)
     if form.delimiter is None and is_log(text):
         return LogTable(opener, text, **growing)
     return CsvTable(opener, text, form.delimiter, doubt=doubt, **growing)

@@ -1,6 +1,7 @@
 """Flattens a list of objects inside a JSON object: each entry becomes a row that also has the outer object's members.
 
-Typical examples are a measurement of several kinds, or a day's usage by model.
+Typical examples are a measurement of several kinds, or a day's usage by model. A list may lie in the entries
+of another list, and its entries may be arrays, as the pairs of time and value in a time series are.
 """
 
 from __future__ import annotations
@@ -9,11 +10,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
+from tallymark_files.cells.columns import UnclearError
 from tallymark_files.cells.numbers import sign_shown
+from tallymark_files.cells.times import is_date
 from tallymark_protocol.errors import InvalidRequestError
 
 _ENTRY: Final = "item"  # ijson's name for the entries of a list
 DEPTH_MAX: Final = 6  # of objects within objects
+ENTRIES_SAMPLED: Final = 100  # of a list, that show its columns
+_LISTS_MAX: Final = 100  # that are told apart
+_CHOICES_MAX: Final = 12  # of lists, in a question
+_UNIX_TIME_MIN: Final = 10**9  # in 2001
+_NESTED: Final = (dict, list)
 _LABEL_KEYS: Final = frozenset({"key", "value"})
 
 
@@ -35,14 +43,28 @@ def is_list_of_objects(value: Any) -> bool:
     return isinstance(value, list) and len(value) > 0 and isinstance(value[0], dict) and not is_labels(value)
 
 
-def list_among(found: set[tuple[str, str]]) -> str:
-    """Return which list of a document has its events; "" if there is none.
+def is_array(value: Any) -> bool:
+    """Return whether a member is a list of texts or numbers, whose positions are columns."""
+    return isinstance(value, list) and len(value) > 0 and not isinstance(value[0], _NESTED)
+
+
+def is_point(value: Any) -> bool:
+    """Return whether a member is an array with a date or a Unix time, as a point of a time series is."""
+    return is_array(value) and any(
+        cell >= _UNIX_TIME_MIN if isinstance(cell, int | Decimal) else is_date(str(cell)[:10])
+        for cell in value
+    )
+
+
+def list_among(found: set[tuple[str, str]], wanted: str | None) -> tuple[str, str | None]:
+    """Return the place of a document's objects, "" for the document, and the rest of `wanted` in them.
 
     Args:
         found: places in the document, as ijson names them, each with an event of its parser.
+        wanted: the list that the caller names, such as `days.groups`.
 
     Raises:
-        InvalidRequestError: several lists may be meant.
+        UnclearError: several lists may be meant.
     """
     members: dict[str, set[str]] = {}
     with_numbers: set[str] = set()
@@ -53,14 +75,55 @@ def list_among(found: set[tuple[str, str]]) -> str:
         members.setdefault(f"{name}.{_ENTRY}", set()).add(member.partition(".")[0])
         if event == "number":
             with_numbers.add(f"{name}.{_ENTRY}")
+    with_objects = [place for place in members if (place, "start_map") in found]
+    if wanted is not None:
+        for place in with_objects:
+            name = place.removesuffix(f".{_ENTRY}")
+            if f"{wanted}.".startswith(f"{name}."):
+                return place, wanted[len(name) + 1 :] or None
+        return "", wanted
     members = {place: names for place, names in members.items() if not names <= _LABEL_KEYS}
     chosen = {place: names for place, names in members.items() if place in with_numbers} or members
     if len(chosen) > 1:
-        names = ", ".join(sorted(place.removesuffix(f".{_ENTRY}") for place in chosen))
-        raise InvalidRequestError(
-            f"the document has several lists, {names:.300}: save the one that has the usage as a file of its own, as with jq"
-        )
-    return next(iter(chosen), "")
+        raise several_lists("the document has", sorted(place.removesuffix(f".{_ENTRY}") for place in chosen))
+    return next((place for place in chosen if place in with_objects), ""), None
+
+
+def several_lists(subject: str, names: Sequence[str]) -> UnclearError:
+    """Return the question which of several lists has the rows."""
+    return UnclearError(
+        f"{subject} several lists, {', '.join(names[:-1]):.300} and {names[-1]:.100}: name the one that "
+        "has the usage (--rows)",
+        "rows",
+        [(name, f"each entry of {name} is a row") for name in names[:_CHOICES_MAX]],
+    )
+
+
+def lists_in(documents: Iterable[dict[str, Any]]) -> dict[str, bool]:
+    """Return the lists at any depth, outer ones first, each with whether it is a single pair."""
+    found: dict[str, bool] = {}
+
+    def search(document: dict[str, Any], begin: str, depth: int) -> None:
+        for key, value in document.items():
+            name = f"{begin}{key}"
+            inner = [value]
+            if isinstance(value, list) and not is_labels(value) and len(found) < _LISTS_MAX:
+                inner = value[:ENTRIES_SAMPLED]
+                if not is_array(value) or (len(value) == 2 and any(map(is_number, value))):
+                    found.setdefault(name, is_array(value))
+            for one in inner:
+                if isinstance(one, dict) and depth < DEPTH_MAX:
+                    search(one, f"{name}.", depth + 1)
+
+    for document in documents:
+        search(document, "", 0)
+    return found
+
+
+def no_such_list(wanted: str, names: Sequence[str]) -> InvalidRequestError:
+    """Return the error for a list that the caller names, and that the file lacks."""
+    hint = f"there are: {', '.join(names):.300}" if names else "leave the option out"
+    return InvalidRequestError(f"--rows: the file has no list {wanted!r:.80}; {hint}")
 
 
 def find_lists(documents: Iterable[dict[str, Any]]) -> tuple[str, str]:
@@ -89,28 +152,30 @@ def _lists_of(document: dict[str, Any], begin: str = "", depth: int = 0) -> Iter
             yield f"{begin}{key}"
 
 
-def spread(documents: Sequence[dict[str, Any]], name: str) -> tuple[list[dict[str, Any]], list[int]]:
-    """Return an object for each entry of the lists with a name, and the position of the object that it is from.
+def spread(
+    document: dict[str, Any], parts: Sequence[str], *, keeps_empty: bool, entries_max: int | None = None
+) -> list[dict[str, Any]]:
+    """Return an object for each entry of a list, with entries in place of it and of the lists around it.
 
-    An object whose list is empty or missing stays.
+    Args:
+        document: the object that has the list. If it lacks the list, it stays.
+        parts: the members that lead to the list.
+        keeps_empty: whether an object with an empty list stays, too.
+        entries_max: how many entries of each list are taken; None: all.
     """
-    found, places = [], []
-    parts = name.split(".")
-    for place, document in enumerate(documents):
-        entries: Any = document
-        for part in parts:
-            entries = entries.get(part) if isinstance(entries, dict) else None
-        if not isinstance(entries, list):
-            entries = [entries]
-        for entry in entries or [None]:
-            found.append(_with(document, parts, entry))
-            places.append(place)
-    return found, places
-
-
-def _with(document: Any, parts: Sequence[str], entry: Any) -> Any:
-    """Return an object with an entry in place of its list."""
-    if not parts:
-        return entry
-    members = document if isinstance(document, dict) else {}
-    return {**members, parts[0]: _with(members.get(parts[0]), parts[1:], entry)}
+    key, inner = parts[0], parts[1:]
+    member = document.get(key)
+    if not isinstance(member, _NESTED) or is_array(member):
+        return [document]
+    entries = (member[:entries_max] or [None] * keeps_empty) if isinstance(member, list) else [member]
+    if inner:
+        entries = [
+            row
+            for entry in entries
+            for row in (
+                spread(entry, inner, keeps_empty=keeps_empty, entries_max=entries_max)
+                if isinstance(entry, dict)
+                else [entry]
+            )
+        ]
+    return [{**document, key: entry} for entry in entries]

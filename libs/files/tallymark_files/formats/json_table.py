@@ -2,7 +2,7 @@
 
 Each member of the objects is a column, including nested members: `usage.tokens`. A list of key-value pairs, the form in which
 cloud providers write labels, is read like an object: `labels.env`. The entries of any other list of objects become rows:
-`measurements.value`.
+`measurements.value`. The positions of an array are columns: `values[0]`.
 """
 
 from __future__ import annotations
@@ -13,26 +13,27 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import nullcontext
 from decimal import Decimal, InvalidOperation
 from itertools import islice
-from operator import itemgetter, methodcaller
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import ijson
 import msgspec
-import pyarrow as pa
 
-from tallymark_files.cells.columns import MISSING_TEXTS, UnclearError
+from tallymark_files.cells.columns import UnclearError
 from tallymark_files.formats.csv_table import CUT, REJECTED_COLUMNS, CsvTable, Opener
+from tallymark_files.formats.json_cells import encoded, getter_of, members_of, texts_of
 from tallymark_files.formats.json_lists import (
-    DEPTH_MAX,
+    ENTRIES_SAMPLED,
     find_lists,
     has_lists,
-    is_labels,
-    is_number,
+    is_array,
+    is_point,
     list_among,
+    lists_in,
+    no_such_list,
     spread,
 )
-from tallymark_files.formats.tables import KEYS, SAMPLE_ROWS, BadRow, Rows, column_of, is_within
-from tallymark_files.presets import ANY
+from tallymark_files.formats.tables import SAMPLE_ROWS, BadRow, Rows, is_within
 from tallymark_files.streams.blocks import end_of_lines, pieces
 from tallymark_files.streams.compression import BLOCK_BYTES, UNPACKING_ERRORS
 from tallymark_protocol.errors import InvalidRequestError
@@ -40,6 +41,8 @@ from tallymark_protocol.errors import InvalidRequestError
 ROW_COLUMN: Final = "row"  # of a file of rejected rows, with each object's text
 _OBJECTS: Final = 20_000  # of a document, taken together
 _FOUND_MAX: Final = 500  # columns
+_UNFOLDED_ROWS: Final = 5 * SAMPLE_ROWS  # that show the columns of an unfolded list
+_ARRAYS: Final = "values"  # the name of the entries of a document that is a list of arrays
 _PARTS: Final = 2_000  # of a document, looked at together
 _PLACE_CHARACTERS_MAX: Final = 10_000
 _PLACES_MAX: Final = 100_000  # in a document, where values are
@@ -64,8 +67,13 @@ class JsonTable:
     Args:
         objects: reads the file from its start.
         first: the objects at its start.
+        unfolds: the list whose entries are the rows, whatever columns are read; None: see `Table.list_name`.
 
     Attributes:
+        objects: the first objects, with their lists.
+        is_unfolded: whether `unfolds` names the list.
+        positions: the columns that are positions in arrays. They are among `names` only if the list is
+            unfolded.
         sample: the first rows.
         key_members: in a table with a row for each key of an object, the columns that belong to one key.
     """
@@ -74,22 +82,38 @@ class JsonTable:
     has_all_names = False
     zone: str | None = None
 
-    def __init__(self, objects: Callable[[], Iterator[_Objects]], first: _Objects) -> None:
+    def __init__(
+        self, objects: Callable[[], Iterator[_Objects]], first: _Objects, unfolds: str | None = None
+    ) -> None:
         self.doubt: UnclearError | None = None
         self._objects = objects
-        self.list_name, self.other_list = find_lists(first.documents[:SAMPLE_ROWS])
-        self._first = self._spread(
-            _Objects(first.documents[:SAMPLE_ROWS], first.lines[:SAMPLE_ROWS], first.bad[:SAMPLE_ROWS])
+        self._start = _Objects(
+            first.documents[:SAMPLE_ROWS], first.lines[:SAMPLE_ROWS], first.bad[:SAMPLE_ROWS]
         )
+        self.objects = self._start.documents
+        self.is_unfolded = unfolds is not None
+        self.list_name, self.other_list = find_lists(self.objects) if unfolds is None else (unfolds, "")
+        self._first = self._spread(self._start, is_sample=self.is_unfolded)
         found: dict[str, bool] = {}
+        positions: dict[str, bool] = {}
         for document in self._first.documents:
-            for name, value in _members(document):
-                if len(found) < _FOUND_MAX or name in found:
-                    found[name] = found.get(name, False) or isinstance(value, Decimal)
+            for name, value, is_position in members_of(document):
+                known = positions if is_position else found
+                if len(known) < _FOUND_MAX or name in known:
+                    known[name] = known.get(name, False) or isinstance(value, Decimal)
+        self.positions = list(positions)
+        if self.is_unfolded:
+            found |= positions
         self.names = [name for name in found if name != self.list_name]
         self._rounded = found
         self.sample = self._first.documents
         self.key_members: set[str] = set()
+
+    def unfolded(self, list_name: str) -> JsonTable:
+        """Return a table with a row for each entry of a list, which may lie in the entries of other lists."""
+        table = JsonTable(self._objects, self._start, list_name)
+        table.doubt = self.doubt
+        return table
 
     def expanded(self, rows_of: Callable[[dict[str, Any]], Iterable[dict[str, Any]]]) -> JsonTable:
         """Return a table in which each row of this table is several rows."""
@@ -137,22 +161,30 @@ class JsonTable:
 
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """As `Table`."""
-        getters = {name: _getter(name) for name in wanted}
-        has_entries = any(is_within(name, self.list_name) for name in wanted)
+        getters = {name: getter_of(name) for name in wanted}
+        has_entries = self.is_unfolded or any(is_within(name, self.list_name) for name in wanted)
         for objects in self._objects():
             yield _rows_of(self._spread(objects) if has_entries else objects, getters)
 
     def first_rows(self, more: Collection[str] = ()) -> Rows:
         """As `Table`."""
         # By name: objects have their members in any order, and what is recognised must not depend on it.
-        return _rows_of(self._first, {name: _getter(name) for name in sorted({*self.names, *more})})
+        return _rows_of(self._first, {name: getter_of(name) for name in sorted({*self.names, *more})})
 
-    def _spread(self, objects: _Objects) -> _Objects:
-        """Return each entry of the list as an object."""
+    def _spread(self, objects: _Objects, *, is_sample: bool = False) -> _Objects:
+        """Return each entry of the list as an object. A sample has only the first entries of each list."""
         if not self.list_name:
             return objects
-        documents, places = spread(objects.documents, self.list_name)
-        return _Objects(documents, [objects.lines[place] for place in places], objects.bad)
+        parts, most = self.list_name.split("."), ENTRIES_SAMPLED if is_sample else None
+        documents: list[dict[str, Any]] = []
+        lines: list[int] = []
+        for document, line in zip(objects.documents, objects.lines, strict=True):
+            rows = spread(document, parts, keeps_empty=not self.is_unfolded, entries_max=most)
+            documents += rows
+            lines += [line] * len(rows)
+            if is_sample and len(documents) >= _UNFOLDED_ROWS:
+                break
+        return _Objects(documents, lines, objects.bad)
 
 
 def _rows_of(objects: _Objects, getters: Mapping[str, Callable[[dict[str, Any]], Any]]) -> Rows:
@@ -162,14 +194,13 @@ def _rows_of(objects: _Objects, getters: Mapping[str, Callable[[dict[str, Any]],
         if objects.data:
             texts = objects.data.split(b"\n")
             return {place: (texts[place].strip().decode("utf-8", "surrogateescape"),) for place in places}
-        texts_of = {place: _encoded(documents[place]) for place in places}
-        return {place: () if text is None else (text,) for place, text in texts_of.items()}
+        written = {place: encoded(documents[place]) for place in places}
+        return {place: () if text is None else (text,) for place, text in written.items()}
 
-    columns = {name: _column([get(document) for document in documents]) for name, get in getters.items()}
+    columns = {name: texts_of([get(document) for document in documents]) for name, get in getters.items()}
     return Rows(columns, objects.lines, objects.bad, fields_of, kind="json")
 
 
-_encoder = msgspec.json.Encoder(decimal_format="number")
 # Decimals keep every digit; floats would not.
 _decoder = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal)
 
@@ -180,6 +211,7 @@ def json_table(
     doubt: UnclearError | None = None,
     *,
     can_search: bool = True,
+    rows: str | None = None,
     **growing: Callable[[], bool],
 ) -> JsonTable:
     """Return the table of a JSON file.
@@ -189,11 +221,14 @@ def json_table(
         head: its first bytes.
         doubt: why the encoding may be wrong.
         can_search: whether the file can be read again.
+        rows: the list whose entries are the rows; None: it is detected.
         growing: `is_waiting` and `may_be_cut`, as for `pieces`.
 
     Raises:
-        InvalidRequestError: the file has no objects.
+        UnclearError: a document has several lists.
+        InvalidRequestError: the file has no objects, or no such list.
     """
+    inner = rows
     objects: Callable[[], Iterator[_Objects]]
     if has_lines(head):
 
@@ -207,7 +242,7 @@ def json_table(
             raise InvalidRequestError(
                 f"line {line} is a comment, which a JSON document can't have: remove it"
             )
-        place = _place_of_objects(head, opener, can_search=can_search)
+        place, inner = _place_of_objects(head, opener, rows, can_search=can_search)
 
         def objects() -> Iterator[_Objects]:
             return _of_document(opener, place)
@@ -218,7 +253,11 @@ def json_table(
             raise InvalidRequestError("the file has no JSON objects") from None
     table = JsonTable(objects, first)
     table.doubt = doubt
-    return table
+    if rows is None or inner is None:
+        return table
+    if inner not in (lists := lists_in(table.objects)):
+        raise no_such_list(rows, [rows.removesuffix(inner) + name for name in lists])
+    return table.unfolded(inner)
 
 
 def rejected_objects(table: CsvTable) -> JsonTable:
@@ -315,10 +354,12 @@ def _decoded(data: bytes, line: int) -> _Objects:
     return _Objects(documents, lines, bad)
 
 
-def _place_of_objects(head: bytes, opener: Opener, *, can_search: bool) -> str:
-    """Return where a document's events are, as ijson names places: a list of objects, or the document itself."""
+def _place_of_objects(
+    head: bytes, opener: Opener, rows: str | None, *, can_search: bool
+) -> tuple[str, str | None]:
+    """Return where a document's objects are, as ijson names places, and the list `rows` within them."""
     if head.lstrip().startswith(b"["):
-        return "item"
+        return "item", rows
     found: set[tuple[str, str]] = set()
     with opener() if can_search else nullcontext(io.BytesIO(head)) as stream:
         parts = map(itemgetter(0, 1), ijson.parse(stream, multiple_values=True, buf_size=BLOCK_BYTES))
@@ -335,7 +376,7 @@ def _place_of_objects(head: bytes, opener: Opener, *, can_search: bool) -> str:
         ) as error:  # the head may end anywhere, and a file is read up to its damage
             if not found:
                 raise InvalidRequestError(f"the file is not JSON: {_first_line(error)}") from None
-    return list_among(found)
+    return list_among(found, rows)
 
 
 def _first_line(error: Exception) -> str:
@@ -347,7 +388,7 @@ def _first_line(error: Exception) -> str:
 
 def _of_document(opener: Opener, place: str) -> Iterator[_Objects]:
     with opener() as stream:
-        count = 0
+        count, has_arrays = 0, False
         items = ijson.items(stream, place, multiple_values=True, buf_size=BLOCK_BYTES)
         while True:
             documents: list[dict[str, Any]] = []
@@ -357,11 +398,12 @@ def _of_document(opener: Opener, place: str) -> Iterator[_Objects]:
             try:
                 for item in islice(items, _OBJECTS):
                     count += 1
-                    if isinstance(item, dict):
-                        documents.append(item)
+                    has_arrays = has_arrays or (count == 1 and is_point(item))
+                    if isinstance(item, dict) or (has_arrays and is_array(item)):
+                        documents.append(item if isinstance(item, dict) else {_ARRAYS: item})
                         lines.append(count)
                     else:
-                        bad.append(BadRow(count, "not a JSON object", (_encoded(item) or "",)))
+                        bad.append(BadRow(count, "not a JSON object", (encoded(item) or "",)))
             except (ijson.JSONError, *UNPACKING_ERRORS) as error:
                 failure = error
             if documents or bad:
@@ -372,92 +414,3 @@ def _of_document(opener: Opener, place: str) -> Iterator[_Objects]:
                 ) from failure
             if not documents and not bad:
                 return
-
-
-def _members(document: Mapping[str, Any], begin: str = "", depth: int = 0) -> Iterator[tuple[str, Any]]:
-    """Yield the columns of an object, and its cells."""
-    for key, value in document.items():
-        name = f"{begin}{key}"
-        if isinstance(value, list) and is_labels(value):
-            value = {item["key"]: item.get("value") for item in value}
-        if isinstance(value, dict) and depth < DEPTH_MAX:
-            yield from _members(value, f"{name}.", depth + 1)
-        elif not isinstance(value, list):
-            yield name, value
-
-
-def _getter(name: str) -> Callable[[dict[str, Any]], Any]:
-    """Return a function that takes a column's cell from an object.
-
-    `x.*` is the key of a row that was made of a key; or the only number in the object `x`; or else the object itself, which is no value.
-    """
-    if name.endswith(ANY):
-        get_object = _getter(name.removesuffix(ANY))
-
-        def get_number(document: dict[str, Any]) -> Any:
-            found = get_object(document)
-            if isinstance(found, dict) and KEYS in found:
-                return found[KEYS]
-            numbers = (
-                [value for value in found.values() if is_number(value)] if isinstance(found, dict) else []
-            )
-            return numbers[0] if len(numbers) == 1 else found or None
-
-        return get_number
-    if "." not in name:
-        return methodcaller("get", name)
-    parts = name.split(".")
-
-    def get(document: Any) -> Any:
-        if name in document:
-            return document[name]
-        for part in parts:
-            if isinstance(document, list):
-                document = next(
-                    (
-                        item.get("value")
-                        for item in document
-                        if isinstance(item, dict) and item.get("key") == part
-                    ),
-                    None,
-                )
-            else:
-                document = document.get(part) if isinstance(document, dict) else None
-        return document
-
-    return get
-
-
-def _column(values: list[Any]) -> pa.Array:
-    """Return members as texts. Whole columns of texts or numbers take the fast way."""
-    kinds = set(map(type, values)) - {type(None)}
-    if kinds == {int}:
-        try:
-            return pa.array(values, pa.int64()).cast(pa.string())
-        except (OverflowError, pa.ArrowInvalid):
-            pass
-    if not kinds <= {str}:
-        values = list(map(_text, values))
-    elif any(text in values for text in MISSING_TEXTS):
-        values = [None if value in MISSING_TEXTS else value for value in values]
-    return column_of(values)
-
-
-def _text(value: Any) -> str | None:
-    if value is None or value in MISSING_TEXTS:
-        return None
-    if isinstance(value, str):
-        return value
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | Decimal):
-        return str(value)
-    return _encoded(value)
-
-
-def _encoded(value: Any) -> str | None:
-    """Return an object or a list as text; None if it is nested too deep for that, as no usage is."""
-    try:
-        return _encoder.encode(value).decode()
-    except RecursionError:
-        return None

@@ -87,7 +87,7 @@ class Table(Protocol):
 
 def is_within(column: str, list_name: str) -> bool:
     """Return whether a column belongs to the entries of a table's list."""
-    return bool(list_name) and column.startswith(f"{list_name}.")
+    return bool(list_name) and column.startswith((f"{list_name}.", f"{list_name}["))
 
 
 def is_data(cell: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -19,11 +20,15 @@ from tallymark_documents.cloud_events import CloudEvent, check, usage_of
 from tallymark_documents.events import event_of
 from tallymark_documents.values import decimal_decoder
 from tallymark_files.cells.times import months_of
+from tallymark_files.formats.json_cells import cells_in
 from tallymark_files.formats.json_table import ROW_COLUMN, JsonTable
 from tallymark_files.formats.tables import BadRow, Table
 from tallymark_files.ingestion.load_codes import LoadCodes, check_kept
 from tallymark_files.ingestion.loader import reason_text, retried
 from tallymark_files.ingestion.preview import MetricPreview, MonthPreview
+from tallymark_files.mapping import Condition
+from tallymark_files.recognition.named_columns import named_conditions
+from tallymark_files.rows.row_filter import RowFilter
 from tallymark_protocol.periods.zones import transitions
 
 _ATTRIBUTES: Final = frozenset({"id", "source", "type"})
@@ -78,7 +83,7 @@ def counting_of(schemas: Iterable[MetricSchema]) -> Counting:
     return found
 
 
-class CloudTable(Protocol):
+class _Objects(Protocol):
     """A file of CloudEvents. `header` has the names of a rejected row's fields."""
 
     header: Sequence[str]
@@ -108,13 +113,53 @@ class _AttributeTable:
             yield documents, rows.lines, rows.bad
 
 
-def cloud_table(table: Table | JsonTable) -> CloudTable | None:
-    """Return a table whose first row is a CloudEvent; None for any other."""
+class CloudTable:
+    """The objects of a file of CloudEvents that a filter keeps.
+
+    Attributes:
+        header: the names of a rejected row's fields.
+        filtered: the number of objects that the filter excludes, once the file is read to its end.
+        warnings: about the filter, likewise.
+    """
+
+    def __init__(self, objects: _Objects, where: Sequence[Condition]) -> None:
+        self.header = objects.header
+        self._objects = objects
+        self._where = where
+        self.filtered = 0
+        self.warnings: list[str] = []
+
+    def documents(self) -> Iterator[tuple[list[dict[str, Any]], Sequence[int], list[BadRow]]]:
+        """As `_Objects`. Raises InvalidRequestError at the end if the filter keeps no object."""
+        row_filter = RowFilter(self._where)
+        for documents, lines, bad in self._objects.documents():
+            columns = {one.column: cells_in(documents, one.column) for one in self._where}
+            is_kept = row_filter.keeps(columns, len(documents))
+            if row_filter.count(is_kept):
+                yield list(compress(documents, is_kept)), list(compress(lines, is_kept)), bad
+            else:
+                yield documents, lines, bad
+        self.filtered, self.warnings = row_filter.excluded, row_filter.finish()
+
+
+def cloud_table(table: Table | JsonTable, where: Sequence[str] = ()) -> CloudTable | None:
+    """Return a table whose first row is a CloudEvent, with the conditions `where`; None for any other.
+
+    Raises:
+        InvalidRequestError: a condition or the choice of a list can't apply.
+    """
     if not isinstance(table, JsonTable) and not _has_attributes(table.names):
         return None
     found = table if isinstance(table, JsonTable) else _AttributeTable(table)
     documents, _, _ = next(found.documents(), ([], [], []))
-    return found if documents and _event_in(documents[0]) is not None else None
+    if not documents or _event_in(documents[0]) is None:
+        return None
+    if isinstance(table, JsonTable) and table.is_unfolded:
+        raise InvalidRequestError(
+            f"--rows: the file has CloudEvents, and each is one event, whatever {table.list_name} holds: "
+            "leave the option out"
+        )
+    return CloudTable(found, named_conditions(table, where, can_search=True))
 
 
 def preview_types(table: CloudTable, counting: Counting) -> CloudPreview:

@@ -35,7 +35,7 @@ from tallymark_files.recognition.plan import FilePlan
 from tallymark_files.rows.converter import EventReader
 from tallymark_files.rows.event_columns import Batch, EventColumns
 from tallymark_files.rows.notations import Forms
-from tallymark_files.rows.skipped import UNFIT
+from tallymark_files.rows.skipped import FILTERED, UNFIT
 from tallymark_protocol.definitions.loads import is_part
 
 RETRIES_MAX: Final = 5  # of a request, each as long as the client's timeout
@@ -53,11 +53,13 @@ class Tally(msgspec.Struct):
     rejected: int = 0  # rows
     left_out: int = 0  # rows that are no usage
     unfit_sums: int = 0  # of these, rows with another sum than the rows above have
+    filtered: int = 0  # of these, rows that the filter excludes
     equal: int = 0  # events that say the same as an earlier one of the file, and count as further ones
     settled: int = 0  # rows with an outcome
     metrics: set[str] = set()  # that the file's events count for
     # For warnings about names: the first `ACCOUNTS_MAX` accounts, and later ones with a hidden character.
     accounts: set[int | str] = set()
+    warnings: list[str] = []  # about the filter, once the whole file is read
 
 
 class RowSink(Protocol):
@@ -91,6 +93,7 @@ class _Reading:
         try:
             for rows in self._rows:
                 self._hand_over(self._reader.read(rows))
+            self._tally.warnings = self._reader.finish()
         except _StoppedError:
             return
         except Exception as error:
@@ -413,6 +416,7 @@ async def _settle(flight: _Flight, tally: Tally, rejects: RowSink, conflict: str
         rejects.add(row)
     tally.left_out += batch.left_out.total()
     tally.unfit_sums += batch.left_out[UNFIT]
+    tally.filtered += batch.left_out[FILTERED]
     tally.equal += batch.equal
     tally.settled += batch.rows
 

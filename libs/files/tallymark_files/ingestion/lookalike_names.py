@@ -1,6 +1,7 @@
 """Warns about account names that look like other names.
 
-A name may contain a no-break space or a zero-width character, or differ from another name only in case.
+A name may contain a no-break space or a zero-width character, or differ from another name only in case, or in
+the form of its letters, such as their width.
 Such names are loaded unchanged. Event ids are derived from the account name, and programs send names unchanged, so normalising a
 name would make an already loaded file count twice.
 """
@@ -29,11 +30,12 @@ def confusable_names(accounts: Iterable[int | str]) -> set[str]:
 
 def name_warnings(accounts: Iterable[int | str]) -> list[str]:
     """Return warnings about the names among some accounts that readers take for other names."""
-    names = sorted({name for name in accounts if isinstance(name, str)})
+    names = {name for name in accounts if isinstance(name, str)}
+    confusable = confusable_names(names)
     by_folded: dict[str, list[str]] = {}
-    for name in names:
-        by_folded.setdefault(name.casefold(), []).append(name)
-    hidden = [_warning(name) for name in sorted(confusable_names(names))]
+    for name in sorted(names - confusable):
+        by_folded.setdefault(unicodedata.normalize("NFKC", name).casefold(), []).append(name)
+    hidden = [_warning(name) for name in sorted(confusable)]
     cased = [_case_warning(*alike[:2]) for alike in by_folded.values() if len(alike) > 1]
     return [
         *_first(hidden, "further accounts with such characters in their names"),
@@ -48,7 +50,8 @@ def _first(warnings: list[str], others: str) -> list[str]:
 
 
 def _case_warning(name: str, other: str) -> str:
-    return f"the names {name!r} and {other!r} differ only in case, and are different accounts. {_ADVICE}"
+    how = "case" if name.casefold() == other.casefold() else "the form of their letters"
+    return f"the names {name!r} and {other!r} differ only in {how}, and are different accounts. {_ADVICE}"
 
 
 def _warning(name: str) -> str:

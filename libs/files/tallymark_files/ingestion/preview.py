@@ -64,6 +64,7 @@ class FilePreview(msgspec.Struct):
     sealed: dict[str, MetricPreview] = {}
     sealed_rows: int = 0  # with such an event
     sealed_lines: list[int] = []  # of the first of these rows
+    warnings: list[str] = []  # about the filter
 
     def add_sealed_rows(self, lines: list[int]) -> None:
         """Count rows with events in sealed periods, given by their lines."""
@@ -94,7 +95,7 @@ def look_at(
 
     Raises:
         UnclearError: cells have two readings.
-        InvalidRequestError: the file is damaged.
+        InvalidRequestError: the file is damaged, or the filter keeps no row.
     """
     look = FilePreview()
     left_out: Counter[str] = Counter()
@@ -112,6 +113,7 @@ def look_at(
                 _add(look, events, plan)
             _add_sealed(look, batch, plan, open_ns)
             on_rows(look.rows)
+        look.warnings = reader.finish()
     finally:
         reader.close()
     look.left_out = dict(left_out)

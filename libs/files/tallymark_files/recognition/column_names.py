@@ -37,6 +37,7 @@ VALUES: Final = (
 COUNTED: Final = frozenset(
     {"anzahl", "calls", "aufrufe", "requests", "tokens", "bytes", "count", "messages", "events", "seats", "units", "segments"}
 )  # fmt: skip
+DURATIONS: Final = frozenset({"elapsed", "runtime", "walltime", "dauer", "laufzeit", "spent", "worked"})
 GENERAL_VALUES: Final = frozenset(VALUES[0])  # they don't name what is counted
 # Money is what counts only where no column has a quantity.
 MONEY: Final = (

@@ -15,9 +15,10 @@ import numpy as np
 import pyarrow as pa
 
 from tallymark_files.cells.columns import Ints, UnclearError, is_missing_value
+from tallymark_files.cells.durations import has_two_parts, is_duration
 from tallymark_files.cells.numbers import is_measured, sign_shown
 from tallymark_files.cells.times import OrderSearch, read_times
-from tallymark_files.formats.tables import KEYS
+from tallymark_files.formats.tables import KEYS, SAMPLE_ROWS, Table
 from tallymark_files.mapping import Mapping, Measure, plain
 from tallymark_files.presets import ANY, Preset
 from tallymark_files.recognition import column_names as words
@@ -64,6 +65,11 @@ def columns_of(sample: MappingOf[str, pa.Array]) -> list[Column]:
         is_time = bool(texts) and _are_times(name, texts)
         found.append(Column(name, texts, is_number, is_time))
     return found
+
+
+def first_columns(table: Table) -> list[Column]:
+    """Describe the columns of a table's first rows."""
+    return columns_of({name: cells[:SAMPLE_ROWS] for name, cells in table.first_rows().columns.items()})
 
 
 def _are_times(name: str, texts: list[str]) -> bool:
@@ -148,7 +154,24 @@ def column_of(key: str, columns: Sequence[str]) -> str | None:
 
 def names_account(column: Column) -> bool:
     """Return whether a column's name is that of accounts."""
-    return bool(rank_of(column.words, words.ACCOUNTS)) and not set(column.words) & words.MACHINES
+    is_named = rank_of(column.words, words.ACCOUNTS) and not _is_inner_value(column)
+    return bool(is_named) and not set(column.words) & words.MACHINES
+
+
+def _is_inner_value(column: Column) -> bool:
+    """Return whether a column has values, in a list that is named as accounts are: `customers.tokens`."""
+    around, _, member = column.name.rpartition(".")
+    own = words_of(member)
+    is_value = rank_of(own, words.VALUES) or rank_of(own, words.MONEY)
+    is_listed = any(
+        part.endswith("s") and rank_of(words_of(part), words.ACCOUNTS) for part in around.split(".")
+    )
+    return column.is_number and bool(is_value) and is_listed and not rank_of(own, words.ACCOUNTS)
+
+
+def names_time(column: Column) -> bool:
+    """Return whether a column may have the times of usage."""
+    return _rank_of_time(column) > 0
 
 
 def find_account(columns: Sequence[Column]) -> str:
@@ -182,7 +205,7 @@ def _rank_of_account(column: Column) -> int:
     # Two customers may have one name, but not one number.
     is_numbered = bool(own & _NUMBERED) or len(column.words) == 1
     is_long_number = column.is_number and is_numbered and not _rank_of_time(column)
-    if not rank or not column.cells or (column.is_time and not is_long_number):
+    if not rank or not column.cells or _is_inner_value(column) or (column.is_time and not is_long_number):
         return 0
     if is_numbered:
         rank += 2
@@ -203,13 +226,20 @@ def _no_account(columns: Sequence[Column]) -> UnclearError:
         for column in columns
         if column.cells
         and not _rank_of_time(column)
-        and (not column.is_number or _NUMBERED.intersection(column.words) or column.name.endswith(KEYS))
+        and (not column.is_number or _NUMBERED.intersection(column.words) or _has_keys(column))
     ]
     return UnclearError(
         f"no column name suggests accounts: name the account column (--account), one of {listed}, or the account that the "
         "whole file belongs to (--one-account)",
         "account",
-        _choices(sorted(possible, key=lambda column: not column.name.endswith(KEYS))[:_CHOICES_MAX]),
+        _choices(sorted(possible, key=lambda column: not _has_keys(column))[:_CHOICES_MAX]),
+    )
+
+
+def _has_keys(column: Column) -> bool:
+    """Return whether a column has the keys of objects, or a position in an array of keys: `Keys[0]`."""
+    return column.name.endswith(KEYS) or (
+        column.name.endswith("]") and column.words[-2:-1] in (["keys"], ["ids"])
     )
 
 
@@ -309,6 +339,7 @@ def find_value(columns: Sequence[Column], used: set[str | None]) -> str | None:
         return next(iter(ranked))
     if len(numbers) == 1 and rank_of(numbers[0].words, words.MONEY):
         return numbers[0].name
+    numbers += [one for one in columns if not one.is_number and one.name not in used and _has_durations(one)]
     listed = [
         (column.name, f"the values of {column.name}, such as {column.cells[0]:.20}") for column in numbers
     ]
@@ -319,11 +350,31 @@ def find_value(columns: Sequence[Column], used: set[str | None]) -> str | None:
     )
 
 
+def _names_durations(column: Column) -> bool:
+    return bool(rank_of(column.words, words.VALUES) or words.DURATIONS.intersection(column.words))
+
+
+def _has_durations(column: Column) -> bool:
+    """Return whether a column has durations. `10:30` is a time of day, unless the name says otherwise."""
+    is_named = _names_durations(column)
+    count = sum(is_duration(text) and (is_named or not has_two_parts(text)) for text in column.cells)
+    return count > 0 and _ONE_OF * (len(column.cells) - count) <= len(column.cells)
+
+
 def _check_odd_values(columns: Sequence[Column], used: set[str | None]) -> None:
     """Ask before rows are counted, where a column seems to have their values in a form that is no number."""
     for column in columns:
         if column.name in used or not column.cells:
             continue
+        if _names_durations(column) and _has_durations(column):
+            raise UnclearError(
+                "the file doesn't show what counts: the durations of a column, or each row as one event",
+                "value",
+                [
+                    (column.name, f"the durations of {column.name}, such as {column.cells[0]:.20}"),
+                    ("", "each row counts 1"),
+                ],
+            )
         measured = sum(map(is_measured, column.cells))
         has_units = _ONE_OF * (len(column.cells) - measured) <= len(column.cells)
         if rank_of(column.words, words.VALUES) or (has_units and not set(column.words) & words.KINDS):

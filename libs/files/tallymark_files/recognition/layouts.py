@@ -15,7 +15,7 @@ from tallymark_files.cells.columns import UnclearError
 from tallymark_files.cells.times import is_date
 from tallymark_files.formats import pivots
 from tallymark_files.formats.json_table import JsonTable
-from tallymark_files.formats.tables import KEYS, SAMPLE_ROWS, Table, is_data
+from tallymark_files.formats.tables import KEYS, Table, is_data
 from tallymark_files.mapping import plain
 from tallymark_files.presets import preset_of
 from tallymark_files.recognition.account_columns import (
@@ -26,7 +26,7 @@ from tallymark_files.recognition.account_columns import (
     may_be_account,
 )
 from tallymark_files.recognition.column_names import ACCOUNTS, rank_of, words_of
-from tallymark_files.recognition.columns import Column, columns_of, find_account, find_value, names_account
+from tallymark_files.recognition.columns import Column, find_account, find_value, first_columns, names_account
 from tallymark_files.recognition.keyed_objects import (
     Keyed,
     Path,
@@ -35,6 +35,7 @@ from tallymark_files.recognition.keyed_objects import (
     has_objects,
     rows_by_key,
 )
+from tallymark_files.recognition.nested_lists import with_list_of_values, with_named_list
 from tallymark_files.recognition.plan import FilePlan, Said
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import MetricSchema
@@ -54,7 +55,7 @@ def arranged(table: Table, said: Said, existing: Mapping[str, MetricSchema]) -> 
         return table, said
     if isinstance(table, JsonTable):
         return _arranged_json(table, said, existing)
-    columns = _columns(table)
+    columns = first_columns(table)
     if said.account is None and len(columns) == 1:
         _check_separated(columns[0])
     if said.one_account is not None:
@@ -88,24 +89,27 @@ def check_values(table: Table, plan: FilePlan) -> None:
 
 
 def _arranged_json(table: JsonTable, said: Said, existing: Mapping[str, MetricSchema]) -> tuple[Table, Said]:
-    keyed = find_keyed(table.sample)
+    outer = find_keyed(table.objects if table.is_unfolded else table.sample)
+    table = with_named_list(table, said)
     named = next((name for name in (said.account, said.time) if name is not None and _is_keys(name)), None)
     if named is not None:
         return _by_keys(table, tuple(named.split(".")[:-1]), said, existing), said
+    schema = existing.get(said.metric or "")
+    needs_value = said.value is None and (schema is None or schema.aggregation.has_values)
+    if needs_value and outer is None:
+        table = with_list_of_values(table, said)
+    if table.is_unfolded and not _holds_list(outer, table.list_name):
+        return table, said  # alike objects in its entries are kinds of values, such as two kinds of cost
+    keyed = find_keyed(table.sample)
     if keyed is None:
         if said.one_account is None:
-            columns = _columns(table)
+            columns = first_columns(table)
             _ask_for_keys(columns, said, _keys_with_values(columns))
         return table, said
-    columns = _columns(table)
+    columns = first_columns(table)
     members = _members(columns, keyed)
     if not _are_rows(table, columns, keyed, said):
-        schema = existing.get(said.metric or "")
-        if (
-            said.one_account is not None
-            and said.value is None
-            and (schema is None or schema.aggregation.has_values)
-        ):
+        if said.one_account is not None and needs_value:
             _ask_for_value(columns, keyed, members)
         return table, said
     rows = _by_keys(table, keyed.path, said, existing)
@@ -114,6 +118,11 @@ def _arranged_json(table: JsonTable, said: Said, existing: Mapping[str, MetricSc
     if is_open and _keys_are_accounts(keyed) and not has_accounts:
         return rows, msgspec.structs.replace(said, account=column_name(keyed.path))
     return rows, said
+
+
+def _holds_list(keyed: Keyed | None, list_name: str) -> bool:
+    """Return whether a list lies in the object of one key, so that other keys may have such lists, too."""
+    return keyed is not None and any(_is_in(list_name, column_name(keyed.path, key)) for key in keyed.keys)
 
 
 def _members(columns: Sequence[Column], keyed: Keyed) -> dict[str, list[Column]]:
@@ -172,7 +181,8 @@ def _are_rows(table: JsonTable, columns: Sequence[Column], keyed: Keyed, said: S
 
 def _names_member(table: JsonTable, said: Said) -> bool:
     """Return whether the caller names a column that the file's own rows lack."""
-    known = {*map(plain, table.names)}
+    arrays = [name.rpartition("[")[0] for name in table.positions]
+    known = {*map(plain, (*table.names, *table.positions, *arrays))}
     return any(plain(name) not in known for name in (said.account, said.value) if name)
 
 
@@ -297,10 +307,6 @@ def _check_separated(column: Column) -> None:
 
 def _split(text: str, separator: str) -> list[str]:
     return re.split(f"{re.escape(separator)}+", text.strip())
-
-
-def _columns(table: Table) -> list[Column]:
-    return columns_of({name: cells[:SAMPLE_ROWS] for name, cells in table.first_rows().columns.items()})
 
 
 def _column(columns: Sequence[Column], name: str | None) -> Column | None:

@@ -17,6 +17,7 @@ from tallymark_files.mapping import Manner, Mapping, Measure
 from tallymark_files.presets import ANY
 from tallymark_files.recognition.column_names import COUNTED, MONEY, VALUES, rank_of, words_of
 from tallymark_files.rows.notations import Forms
+from tallymark_files.rows.row_filter import RowFilter
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, PeriodType
@@ -49,16 +50,22 @@ def new_metrics(
         str, tuple[int, int] | None
     ] = {}  # by code decimals and digits of values; None: there are none
     wanted = [column for column in (mapping.metric, *(m.value for m in mapping.measures)) if column]
-    for rows in table.rows(wanted):
+    row_filter = RowFilter(mapping.where)
+    for rows in table.rows([*wanted, *(condition.column for condition in mapping.where)]):
+        is_kept = pa.array(row_filter.keeps(rows.columns, len(rows.lines)))
+        columns = {name: rows.columns[name].filter(is_kept) for name in wanted}
         for measure in mapping.measures:
-            for code, cells in _by_metric(rows.columns, mapping.metric, measure):
+            for code, cells in _by_metric(columns, mapping.metric, measure):
                 if code in existing or re.fullmatch(limits.METRIC_CODE_PATTERN, code) is None:
                     continue
                 before = sizes.setdefault(code, None)
                 if cells is not None and not missing_in(cells).all():
                     sign = forms.sign(measure.value or "", cells)() if _is_marked(cells) else "."
                     sizes[code] = _larger(
-                        before, _larger(size_of(cells, sign), (_least(measure.value or ""), 0))
+                        before,
+                        _larger(
+                            size_of(cells, sign, forms.durations), (_least(measure.value or "", manner), 0)
+                        ),
                     )
     if len(sizes) > _METRICS_MAX:
         raise InvalidRequestError(
@@ -95,8 +102,10 @@ def _by_metric(
     return found
 
 
-def _least(column: str) -> int:
+def _least(column: str, manner: Manner) -> int:
     """Return how many decimals a column's values may have, whatever those of the first file have."""
+    if manner.duration_unit not in {"", "seconds"}:
+        return limits.DECIMALS_MAX  # 20 minutes are a third of an hour
     words = words_of(column)
     is_measured = rank_of(words, VALUES) or rank_of(words, MONEY)
     return 1 if is_measured and not COUNTED.intersection(words) else 0

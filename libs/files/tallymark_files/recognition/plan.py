@@ -11,14 +11,20 @@ import pyarrow as pa
 
 from tallymark_files.cells.columns import UnclearError
 from tallymark_files.formats import pivots
-from tallymark_files.formats.tables import SAMPLE_ROWS, Table, is_within
-from tallymark_files.mapping import Manner, Mapping, Measure, find_column
+from tallymark_files.formats.json_lists import several_lists
+from tallymark_files.formats.json_table import JsonTable
+from tallymark_files.formats.tables import Table, is_within
+from tallymark_files.mapping import Condition, Manner, Mapping, Measure, find_column
 from tallymark_files.presets import preset_of
 from tallymark_files.recognition import columns
+from tallymark_files.recognition.child_rows import check_children
 from tallymark_files.recognition.column_names import VERSIONS, words_of
 from tallymark_files.recognition.columns import Column
+from tallymark_files.recognition.duration_columns import check_durations
 from tallymark_files.recognition.id_columns import check_repeats, has_event_ids
+from tallymark_files.recognition.named_columns import named_column, named_conditions, positions_of
 from tallymark_files.recognition.new_metrics import new_metrics
+from tallymark_files.recognition.positions import find_time_position, find_value_position, series_name
 from tallymark_files.rows.notations import Forms
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import InvalidRequestError
@@ -37,6 +43,7 @@ class Said(msgspec.Struct, frozen=True, kw_only=True):
     id: str | None = None
     operation: str | None = None
     properties: tuple[tuple[str, str], ...] | None = None  # (key, column)
+    where: tuple[str, ...] = ()  # the conditions that a row must meet
 
 
 class FilePlan(NamedTuple):
@@ -80,7 +87,8 @@ def make_plan(
         check_metric_code(said.metric)
     _check_rows(table)
     planner = _Planner(table, said, manner, existing, name, can_search=can_search, asks=asks)
-    mapping = _of_rows(planner.mapping(), table)
+    where = named_conditions(table, said.where, can_search=can_search)
+    mapping = _of_rows(planner.mapping(), table, where)
     has_ids = mapping.id is not None and (
         said.id is not None or bool(mapping.preset)
     )  # others may be mere numbers of rows
@@ -94,6 +102,8 @@ def make_plan(
     for measure in mapping.measures:
         _check_fits(measure, existing.get(measure.metric))
     _check_operations(mapping, existing)
+    check_children(table, mapping)
+    check_durations(table, mapping, forms.durations, existing)
     if table.doubt is not None and _has_other_letters(table, mapping):
         raise table.doubt
     if all(measure.metric in existing for measure in mapping.measures):
@@ -149,9 +159,7 @@ class _Planner:
         self._name = name
         self._can_search = can_search
         self.dimensions: tuple[str, ...] | None = None  # of new metrics; None: all properties
-        rows = table.first_rows()
-        sample = {name: cells[:SAMPLE_ROWS] for name, cells in rows.columns.items()}
-        self._columns: Sequence[Column] = columns.columns_of(sample)
+        self._columns: Sequence[Column] = columns.first_columns(table)
 
     def mapping(self) -> Mapping:
         """Return the columns by their meaning."""
@@ -164,7 +172,8 @@ class _Planner:
         account = self._account(first)
         time = self._column(said.time, "--time")
         if time is None and self._manner.at_ns is None:
-            time = columns.find_time([column for column in first if column.name != account])
+            time = find_time_position(first, self._table.list_name, said.value)
+            time = time or columns.find_time([column for column in first if column.name != account])
             if time is None and len(first) < len(self._columns):
                 time = columns.find_time([column for column in self._columns if column.name != account])
         self._check_unit(time)
@@ -203,7 +212,7 @@ class _Planner:
         Entries of a list are rows only where the usage is theirs: a log has a list of attempts beside the fields of the whole request.
         """
         said, name = self._said, self._table.list_name
-        if not name:
+        if not name or _is_unfolded(self._table):
             return self._columns
         outside = [column for column in self._columns if not is_within(column.name, name)]
         if said.value is None:
@@ -251,7 +260,10 @@ class _Planner:
 
     def _within(self, column: str | None) -> str | None:
         """Return a column's name within the entries of the list: documents of one page and of several name it alike."""
-        return None if column is None else column.removeprefix(f"{self._table.list_name}.")
+        if column is None:
+            return None
+        within = column.removeprefix(f"{self._table.list_name}.")
+        return series_name(within) if column in positions_of(self._table) else within
 
     def _adjusted(self, mapping: Mapping) -> Mapping:
         """Return a preset's mapping with the columns that the caller says."""
@@ -272,20 +284,9 @@ class _Planner:
 
     def _column(self, wanted: str | None, option: str) -> str | None:
         """Return the column of a name that the caller gives."""
-        if wanted is None:
-            return None
-        try:
-            return find_column(self._table.names, wanted, option)
-        except InvalidRequestError:
-            if self._table.has_all_names:
-                raise
-            # A member of JSON objects that the first ones lack.
-            if not self._can_search or any(
-                rows.columns[wanted].null_count < len(rows.columns[wanted])
-                for rows in self._table.rows([wanted])
-            ):
-                return wanted
-            raise
+        return (
+            None if wanted is None else named_column(self._table, wanted, option, can_search=self._can_search)
+        )
 
     def _check_unit(self, time: str | None) -> None:
         """Refuse a unit for times that are no numbers."""
@@ -312,7 +313,11 @@ class _Planner:
             if schema is not None and not said.value:
                 raise InvalidRequestError(f"metric {schema.code} needs a column of values (--value)")
             return self._column(said.value, "--value") if said.value else None
-        found = columns.find_value(self._columns, used) or self._late_value(used)
+        found = (
+            find_value_position(self._columns, self._table.list_name, used)
+            or columns.find_value(self._columns, used)
+            or self._late_value(used)
+        )
         if found is None and schema is not None:
             raise InvalidRequestError(
                 f"metric {schema.code} is not a count: name the column of its values (--value)"
@@ -368,31 +373,41 @@ class _Planner:
             [self._existing[code]] if code in self._existing else self._existing.values() if not code else []
         )
         names = [column.name for column in self._columns]
+        positions = positions_of(self._table)
         own = {
             item.key: column
             for schema in schemas
             for item in schema.filters
-            if (column := columns.column_of(item.key, names)) is not None
+            if (column := columns.column_of(item.key, names) or columns.column_of(item.key, positions))
         }
         return tuple((own if code in self._existing else found | own).items())
 
 
-def _of_rows(mapping: Mapping, table: Table) -> Mapping:
-    """Return a mapping whose columns say the same of each row, though some belong to entries of a list.
+def _is_unfolded(table: Table) -> bool:
+    return isinstance(table, JsonTable) and table.is_unfolded
+
+
+def _of_rows(mapping: Mapping, table: Table, where: tuple[Condition, ...]) -> Mapping:
+    """Return a mapping with a filter, whose columns all describe one row, though some belong to a list.
 
     Raises:
+        UnclearError: the objects have several lists.
         InvalidRequestError: a value or an id would count again for each entry.
     """
     list_name = table.list_name
     roles = mapping.columns() - {column for _, column in mapping.properties} - {*mapping.other_ids}
-    if not any(is_within(name, list_name) for name in roles):
+    mapping = msgspec.structs.replace(mapping, where=where)
+    if not _is_unfolded(table) and not any(is_within(name, list_name) for name in roles):
+        for condition in where:
+            if is_within(condition.column, list_name):
+                raise InvalidRequestError(
+                    f"--where: {condition.column} belongs to the entries of {list_name}, but each whole "
+                    "object is one row: name a column outside the list"
+                )
         kept = tuple(pair for pair in mapping.properties if not is_within(pair[1], list_name))
         return msgspec.structs.replace(mapping, properties=kept)
     if table.other_list:
-        raise InvalidRequestError(
-            f"the objects have several lists, {list_name} and {table.other_list}: save only the list that has the usage, for "
-            "example with jq"
-        )
+        raise several_lists("the objects have", [list_name, table.other_list])
     mapping = msgspec.structs.replace(
         mapping, other_ids=tuple(name for name in mapping.other_ids if is_within(name, list_name))
     )

@@ -5,34 +5,28 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from collections.abc import Mapping as MappingOf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import Bools, CellError, Ints, Read, by_distinct, missing_in
+from tallymark_files.cells.durations import unit_conflict
 from tallymark_files.cells.numbers import read_numbers, unclear_durations
 from tallymark_files.cells.times import read_times, to_utc
-from tallymark_files.formats import pivots
 from tallymark_files.formats.tables import BadRow, Rows, Table
 from tallymark_files.mapping import Manner, Mapping, Measure
 from tallymark_files.presets import ANY
-from tallymark_files.rows.control_totals import ControlSums
-from tallymark_files.rows.event_columns import Batch, EventColumns, given_ids
-from tallymark_files.rows.event_ids import EventIds, Words, are_first, joined, text_keys
+from tallymark_files.rows.event_columns import Batch, EventColumns, RowValues, given_ids
+from tallymark_files.rows.event_ids import EventIds, KeptEvents, Words, are_first, joined, text_keys
 from tallymark_files.rows.notations import Forms
-from tallymark_files.rows.skipped import EMPTY, SUMS, UNFIT, find_no_usage
-from tallymark_files.rows.subtotals import find_sums
+from tallymark_files.rows.row_filter import RowFilter
+from tallymark_files.rows.skipped import EMPTY, FILTERED, find_no_usage
+from tallymark_files.rows.sum_checks import SumChecks
 from tallymark_files.rows.texts import Accounts, Properties, read_accounts, read_properties, tidy_text
 from tallymark_files.rows.total_rows import (
-    COUNT,
-    LEAVE_OUT,
-    TOTAL,
-    UNSURE,
-    SummedPart,
     SumRows,
-    is_only_total,
 )
 from tallymark_protocol.limits import DECIMALS_MAX
 from tallymark_protocol.model import MetricSchema, OperationType, UniqueType
@@ -45,16 +39,6 @@ _OPERATIONS: Final = {
     "add": OperationType.ADD,
     "remove": OperationType.REMOVE,
 }
-
-
-class _Values(NamedTuple):
-    """What some rows count for a metric."""
-
-    metric: str
-    places: Ints  # of the rows
-    values: Any  # as in `EventColumns`, by row
-    words: Any  # what stands for them in an event's id
-    times: Any  # by row of the file
 
 
 class EventReader:
@@ -104,8 +88,10 @@ class EventReader:
         self._source = text_keys([manner.source])[0].tolist() if manner.source else []
         self._metric_words: dict[str, list[int]] = {}
         self._zones: dict[str, ZoneTable] = {}
-        self._control = ControlSums()
-        self._sums = sums or SumRows(manner.sums, self._search_sums if forms.can_search else None)
+        self._filter = RowFilter(mapping.where)
+        self._kept = KeptEvents() if mapping.where else None
+        sums = sums or SumRows(manner.sums, self._search_sums if forms.can_search else None)
+        self._sums = SumChecks(mapping, manner.sums, schemas, sums)
 
     @property
     def metrics(self) -> set[str]:
@@ -117,6 +103,20 @@ class EventReader:
         """Delete temporary files."""
         self._ids.close()
         self._whole.close()
+        if self._kept is not None:
+            self._kept.close()
+
+    def finish(self) -> list[str]:
+        """Return the filter's warnings, after the last row. Raises InvalidRequestError if it kept none."""
+        warnings = self._filter.finish()
+        if self._kept is not None and self._kept.shifted:
+            warnings.append(
+                f"events identical to an excluded row above them: {self._kept.shifted:,}. Only their "
+                "position in the file identifies them, so they would count again from an export with other "
+                "or reordered rows. For such exports, give the column of event ids (--id), or replace a "
+                "load (--load)"
+            )
+        return warnings
 
     def read(self, rows: Rows) -> Batch:
         """Return the events of rows. Raises UnclearError where cells have two readings."""
@@ -134,20 +134,27 @@ class EventReader:
         if mapping.id is not None:
             for place in np.flatnonzero(missing_in(rows.columns[mapping.id]) & ~is_out).tolist():
                 problems.setdefault(place, f"{mapping.id} is empty")
+        is_kept = self._filter.keeps(rows.columns, len(rows.lines))
         operations = self._operations(rows, problems)
         times: dict[str, Any] = {}
         measured = [
-            self._values(rows, measure, code, places, times, problems)
+            self._values(rows, measure, code, places, is_kept, times, problems)
             for measure in mapping.measures
             for code, places in self._metrics(rows, measure, is_out, problems)
         ]
-        self._leave_out_sums(rows, names, measured, is_out, is_sum, problems, found.left_out)
-        self._leave_out_sums_of_accounts(rows, accounts, measured, is_out, problems, found.left_out)
+        self._sums.leave_out(rows, names, measured, is_out, is_sum, problems, found.left_out)
+        self._sums.leave_out_of_accounts(rows, accounts, measured, is_out, problems, found.left_out)
         is_good = ~is_out
         is_good[list(problems)] = False
-        self._check_sums(measured, names, is_good, is_out, is_sum, found.left_out)
+        self._sums.check(measured, names, is_good, is_kept, is_out, is_sum, found.left_out)
+        # Excluded rows were read, too: a total row has their sum, and derived ids count them.
+        if excluded := self._filter.count(is_kept[~is_out]):
+            found.left_out[FILTERED] = excluded
+        is_out |= ~is_kept
+        if mapping.id is not None:
+            is_good &= is_kept
         properties: dict[tuple[str, ...], Properties] = {}
-        has_usage = ~is_good
+        has_usage = ~is_good | is_out
         equal = repeated = 0
         for part in measured:
             has_usage[part.places] = True
@@ -157,14 +164,17 @@ class EventReader:
                 if keys not in properties:
                     columns = [(key, rows.columns[name]) for key, name in mapping.properties if key in keys]
                     properties[keys] = read_properties(columns, len(rows.lines))
-                events, known = self._events(part, chosen, rows, accounts, properties[keys], operations)
+                events = self._events(part, chosen, rows, accounts, properties[keys], operations)
+                if mapping.id is None:
+                    events, known = self._kept_events(events, is_kept)
+                    equal += known
                 if not self._has_ids and mapping.id is not None:
                     is_first, conflicts = self._repeats(events, rows, accounts)
                     problems.update(dict.fromkeys(conflicts, self.conflict) if self.conflict else {})
                     repeated += int(np.count_nonzero(~is_first)) - (len(conflicts) if self.conflict else 0)
                     events = events.chosen(np.flatnonzero(is_first))
-                found.events.append(events)
-                equal += known
+                if len(events.places):
+                    found.events.append(events)
         found.left_out[EMPTY] += int(np.count_nonzero(~has_usage))
         refused = sorted(place for place in problems if not is_out[place])
         if refused:
@@ -174,93 +184,6 @@ class EventReader:
             )
             found.rejected.sort(key=lambda row: row.line)
         return found._replace(equal=equal, repeated=repeated)
-
-    def _leave_out_sums(
-        self,
-        rows: Rows,
-        names: pa.Array | None,
-        measured: list[_Values],
-        is_out: Bools,
-        is_sum: Bools,
-        problems: dict[int, str],
-        left_out: Counter[str],
-    ) -> None:
-        """Leave out the rows that have the sum of others, and refuse those that may have it."""
-        is_counted = ~is_out
-        is_counted[list(problems)] = False
-        parts = []
-        for part in self._summed(measured):
-            chosen = np.flatnonzero(is_counted[part.places])
-            parts.append(SummedPart(part.metric, part.places[chosen], part.values[chosen], part.times))
-        for place, kind in self._sums.kinds(names, parts, is_counted).items():
-            if kind == UNSURE and names is not None:
-                name = names[place].as_py().strip()
-                problems[place] = f"{name!r:.60} may be an account, or the sum of others: say which (--sums)"
-            is_out[place] = kind == LEAVE_OUT
-            left_out[SUMS] += kind == LEAVE_OUT
-        column = self._mapping.time
-        if column is not None:
-            for place in [place for place in problems if not is_out[place]]:
-                if TOTAL.search(rows.columns[column][place].as_py() or ""):
-                    is_out[place] = is_sum[place] = True
-                    left_out[SUMS] += 1
-
-    def _leave_out_sums_of_accounts(
-        self,
-        rows: Rows,
-        accounts: Accounts,
-        measured: list[_Values],
-        is_out: Bools,
-        problems: dict[int, str],
-        left_out: Counter[str],
-    ) -> None:
-        """Ask about rows that have the sum of their account's others, or leave them out if the caller says so."""
-        if self._manner.sums == COUNT:
-            return
-        is_counted = ~is_out
-        is_counted[list(problems)] = False
-        properties = [rows.columns[column] for _, column in self._mapping.properties]
-        for place in find_sums(accounts, properties, [*self._summed(measured)], is_counted):
-            if self._manner.sums == LEAVE_OUT:
-                is_out[place] = True
-                left_out[SUMS] += 1
-            else:
-                problems[place] = (
-                    "it may be usage, or the sum of the account's other rows: say which (--sums)"
-                )
-
-    def _summed(self, measured: list[_Values]) -> Iterator[_Values]:
-        """Yield the parts whose values add up."""
-        for part in measured:
-            if self._schemas[part.metric].aggregation.subtracts and isinstance(part.values, np.ndarray):
-                yield part
-
-    def _check_sums(
-        self,
-        measured: list[_Values],
-        names: pa.Array | None,
-        is_good: Bools,
-        is_out: Bools,
-        is_sum: Bools,
-        left_out: Counter[str],
-    ) -> None:
-        """Tell rows that state another sum than that of the rows above them from the others with a sum.
-
-        A customer whose name has the word for a sum is refused, as any other one without a time.
-
-        The cells of a table with a column for each day have another order than their sums.
-        """
-        if any(measure.value == pivots.VALUE for measure in self._mapping.measures):
-            return
-        unfit = set()
-        for part in self._summed(measured):
-            unfit |= self._control.unfit(part.metric, part.places, part.values, is_good, is_sum)
-        if unfit:
-            customers = {place for place in unfit if names is not None and _is_customer(names[place].as_py())}
-            is_out[list(customers)] = False
-            left_out[SUMS] -= len(unfit)
-            left_out[UNFIT] += len(unfit - customers)
-            left_out += Counter()  # without those that are 0
 
     def _search_sums(self, sums: SumRows) -> None:
         """Show all rows of the file to a search for sums."""
@@ -313,9 +236,10 @@ class EventReader:
         measure: Measure,
         code: str,
         places: Ints,
+        is_kept: Bools,
         times: dict[str, Any],
         problems: dict[int, str],
-    ) -> _Values:
+    ) -> RowValues:
         """Read what rows count for a metric."""
         schema = self._schemas[code]
         when = self._times(rows, schema, times, problems)
@@ -328,7 +252,7 @@ class EventReader:
         if not schema.aggregation.has_values or column is None:
             for place, reason in self._uncounted(rows, schema, column, places).items():
                 problems.setdefault(place, reason)
-            return _Values(code, places, 1, 1, when)
+            return RowValues(code, places, 1, 1, when)
         cells = rows.columns[column]
         if len(places) < len(cells):
             cells = cells.take(pa.array(places))
@@ -338,7 +262,7 @@ class EventReader:
             values: Any = np.array(texts, object)
             words: Any = text_keys(texts)
         else:
-            read, values = self._numbers(column, cells, schema)
+            read, values = self._numbers(column, cells, is_kept[places], schema)
             words = _written(values, self._decimals(schema))
         if self._skips_empty:
             is_empty = read.missing if len(self._mapping.measures) == 1 else read.missing | (read.values == 0)
@@ -356,7 +280,7 @@ class EventReader:
         _add_problems(
             problems, column, {int(places[place]): reason for place, reason in read.problems.items()}
         )
-        return _Values(code, places, values, words, when)
+        return RowValues(code, places, values, words, when)
 
     def _uncounted(
         self, rows: Rows, schema: MetricSchema, column: str | None, places: Ints
@@ -384,14 +308,22 @@ class EventReader:
         """Whether a row without a value, or of several measures without one of them, is no problem."""
         return self._mapping.leaves_out_empty or len(self._mapping.measures) > 1
 
-    def _numbers(self, column: str, cells: pa.Array, schema: MetricSchema) -> tuple[Read, Any]:
+    def _numbers(
+        self, column: str, cells: pa.Array, is_kept: Bools, schema: MetricSchema
+    ) -> tuple[Read, Any]:
         is_unique = schema.aggregation.counts_distinct
         decimals = self._decimals(schema)
         # Programs print doubles with digits that mean nothing.
         rounds = self._manner.rounds or (bool(decimals) and self._table.is_rounded(column))
-        read = read_numbers(cells, self._forms.sign(column, cells), decimals, rounds=rounds)
-        read.problems.update(unclear_durations(column, cells))
-        read.problems.update(self._forms.other_currencies(column, cells))
+        durations = self._forms.durations
+        read = read_numbers(
+            cells, self._forms.sign(column, cells), decimals, rounds=rounds, durations=durations
+        )
+        # A filter may select the rows of one unit or currency.
+        kept = cells if is_kept.all() else pc.if_else(pa.array(is_kept), cells, pa.scalar(None, pa.string()))
+        if not durations.unit:
+            read.problems.update(unclear_durations(kept, unit_conflict(column, schema.code)))
+        read.problems.update(self._forms.other_currencies(column, kept))
         if is_unique and read.problems:
             try:
                 large = pc.cast(cells, pa.uint64()).fill_null(0).to_numpy()
@@ -449,19 +381,19 @@ class EventReader:
 
     def _events(
         self,
-        part: _Values,
+        part: RowValues,
         chosen: Ints,
         rows: Rows,
         accounts: Accounts,
         properties: Properties,
         operations: Any,
-    ) -> tuple[EventColumns, int]:
-        """Return the events of those rows of a part that are good, and how many say the same as an earlier one."""
+    ) -> EventColumns:
+        """Return the events of those rows of a part that are good."""
         places = part.places[chosen]
         times = part.times[places] if isinstance(part.times, np.ndarray) else part.times
         values = part.values[chosen] if isinstance(part.values, np.ndarray) else part.values
         done = None if operations is None else operations[places]
-        ids, made, all_words, equal = None, None, None, 0
+        ids, made, all_words = None, None, None
         others: tuple[pa.Array, ...] = ()
         if self._mapping.id is None or self.has_other_ids:
             words = part.words[chosen] if isinstance(part.words, np.ndarray) else part.words
@@ -474,8 +406,6 @@ class EventReader:
             ]
             all_words = joined([*self._words_of(part.metric), *said, *self._source])
             made = self._ids.of_rows(all_words)
-            if self._mapping.id is None:
-                equal = int(np.count_nonzero(~are_first(made)))
         if self._has_ids:
             ids = (
                 made
@@ -484,7 +414,7 @@ class EventReader:
             )
         if self.has_other_ids:
             others = tuple(rows.columns[name].take(pa.array(places)) for name in self._mapping.other_ids)
-        events = EventColumns(
+        return EventColumns(
             part.metric,
             accounts.chosen(places),
             values.tolist() if isinstance(values, np.ndarray) and values.dtype == object else values,
@@ -497,7 +427,13 @@ class EventReader:
             done,
             places,
         )
-        return events, equal
+
+    def _kept_events(self, events: EventColumns, is_kept: Bools) -> tuple[EventColumns, int]:
+        """Return the events that the filter keeps, and how many of them say the same as an earlier one."""
+        if self._kept is None:
+            return events, int(np.count_nonzero(~are_first(events.made_ids)))
+        events = events.chosen(np.flatnonzero(is_kept[events.places]))
+        return events, int(np.count_nonzero(~self._kept.are_first(events.made_ids)))
 
     def _repeats(self, events: EventColumns, rows: Rows, accounts: Accounts) -> tuple[Bools, list[int]]:
         """Return which events have an id that comes for the first time in the file, and the places of others that say something else."""
@@ -536,10 +472,6 @@ class EventReader:
             cloud_event_id(lago_source(tidy_text(account)), str(one))
             for account, one in zip(accounts, ids, strict=True)
         ]
-
-
-def _is_customer(name: str | None) -> bool:
-    return name is not None and bool(name.strip()) and not is_only_total(name.strip())
 
 
 def _written(values: Any, decimals: int) -> Words:

@@ -19,6 +19,16 @@ SAMPLED: Final = 2_000  # events of a batch by which an earlier load of the file
 _ID_NUMBER = re.compile(r"-?[1-9][0-9]{0,17}|0")
 
 
+class RowValues(NamedTuple):
+    """What some rows count for a metric."""
+
+    metric: str
+    places: Ints  # of the rows
+    values: Any  # as in `EventColumns`, by row
+    words: Any  # what stands for them in an event's id
+    times: Any  # by row of the file
+
+
 class EventColumns(NamedTuple):
     """Events of one metric, from rows that follow each other."""
 

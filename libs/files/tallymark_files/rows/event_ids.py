@@ -4,6 +4,9 @@ An id is a hash of account, metric, time, value, operation and properties, follo
 events. The same usage therefore counts once however its file is formatted, and the second of two identical events also counts.
 Identical events in different files count once, unless a source name distinguishes the files.
 
+Rows that a filter excludes are numbered, too, so that a row has the same id under any filter. Otherwise two
+loads of one file with opposite filters would give two identical events one id, and one of them would be lost.
+
 The counters for a few million distinct events are kept in memory; the rest spill to a temporary file.
 """
 
@@ -105,6 +108,29 @@ class EventIds:
         keys: Words = np.empty((len(rows), KEY_WORDS), np.uint64)
         core.row_keys(rows, len(rows), rows.shape[1], keys)
         return ids_of(keys, self._numbers.next(keys))
+
+    def close(self) -> None:
+        """Delete the temporary file."""
+        self._numbers.close()
+
+
+class KeptEvents:
+    """Compares the events that a filter keeps with each other, by ids that were made for all rows.
+
+    Attributes:
+        shifted: the number of events whose ids would differ in a file without the excluded rows.
+    """
+
+    def __init__(self) -> None:
+        self._numbers = KeyNumbers()
+        self.shifted = 0
+
+    def are_first(self, ids: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
+        """Return which of the next events equal no earlier event that was kept."""
+        keys = np.ascontiguousarray(ids[:, :16]).view(np.uint64)
+        own = ids_of(keys, self._numbers.next(keys))
+        self.shifted += int(np.count_nonzero((own != ids).any(axis=1)))
+        return are_first(own)
 
     def close(self) -> None:
         """Delete the temporary file."""

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import UnclearError
+from tallymark_files.cells.durations import Durations
 from tallymark_files.cells.numbers import SignSearch, currency_of
 from tallymark_files.cells.times import OrderSearch
 from tallymark_files.formats.tables import Table
@@ -42,6 +43,11 @@ class Forms:
         self._currencies: dict[
             str, tuple[str, str]
         ] = {}  # by column the first amount of money, and its currency
+
+    @property
+    def durations(self) -> Durations:
+        """What the caller says of durations."""
+        return Durations(self.manner.duration_format, self.manner.duration_unit)
 
     def settled(self) -> Manner:
         """Return the manner with the forms that were found, where all columns have the same."""

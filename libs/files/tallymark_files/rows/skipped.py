@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from tallymark_files.cells.columns import Bools, is_missing_value, missing_in
+from tallymark_files.cells.durations import is_duration
 from tallymark_files.cells.numbers import sign_shown
 from tallymark_files.formats.tables import Rows
 from tallymark_files.mapping import Mapping
@@ -19,6 +20,7 @@ SUMS: Final = "rows with the sum of others"
 UNFIT: Final = "rows with another sum than the rows above have: the file may lack some"
 EMPTY: Final = "rows without usage"
 OF_NOBODY: Final = "requests without a user"
+FILTERED: Final = "rows that the filter excludes"
 
 
 def find_no_usage(
@@ -64,7 +66,7 @@ def find_no_usage(
 
 
 def _has_number(text: str | None) -> bool:
-    return text is not None and sign_shown(text) is not None
+    return text is not None and (sign_shown(text) is not None or is_duration(text))
 
 
 def _is_missing(text: str | None) -> bool:

@@ -30,7 +30,8 @@ export const key = {
 };
 
 function addressOf(path, parameters) {
-  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null));
+  const query = new URLSearchParams(Object.entries(parameters)
+    .flatMap(([name, values]) => [values ?? []].flat().map((value) => [name, value])));
   return `${path}${query.size ? `?${query}` : ""}`;
 }
 

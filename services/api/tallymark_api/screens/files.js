@@ -11,7 +11,12 @@ const NEWLINE = 10;
 const [NAME_CHARACTERS, REASONS, LINES] = [64, 5, 5];
 
 // By parameter that a refused row's reason names: its values, each with the text of its button.
-const REMEDIES = { round: [["true", "Round the values"]], sums: [["leave-out", "They are sums: leave them out"], ["count", "They are usage: count them"]] };
+const REMEDIES = {
+  round: [["true", "Round the values"]],
+  sums: [["leave-out", "They are sums: leave them out"], ["count", "They are usage: count them"]],
+  duration_format: [["hh:mm", "They are hours and minutes"], ["mm:ss", "They are minutes and seconds"]],
+  duration_unit: ["seconds", "minutes", "hours", "days"].map((unit) => [unit, `Count durations in ${unit}`]),
+};
 
 // By the API's reason for skipping rows: the words for one row, and for several rows.
 const SKIPPED = {
@@ -21,6 +26,7 @@ const SKIPPED = {
     "total rows don't match the sum of the rows above them, so the file may be incomplete"],
   "rows without usage": ["row without usage is skipped", "rows without usage are skipped"],
   "requests without a user": ["request without a user is skipped", "requests without a user are skipped"],
+  "rows that the filter excludes": ["row is excluded by the filter", "rows are excluded by the filter"],
   "types that no metric counts": ["event is skipped because no metric counts its type", "events are skipped because no metric counts their types"],
 };
 
@@ -45,7 +51,7 @@ class Chosen {
   constructor(file) {
     this.content = file;
     this.name = file.name;
-    this.answers = { name: file.name };
+    this.answers = { name: file.name, where: [] };
     this.load = [...file.name].slice(0, NAME_CHARACTERS).join("");
   }
 
@@ -105,6 +111,9 @@ function preview(look) {
     Object.keys(look.left_out).length > 0 && h("p", { class: "soft" }, Object.entries(look.left_out).map(skippedOf).join(" ")),
     table([["metric", false], ["values from", false, false, true], ["month", false], ["sum of values", "mixed"], ["events", true]], rows, "No usage."),
     look.sealed > 0 && h("p", { class: "warn" }, `${many(look.sealed, "row")} can't be stored, because the billing period is sealed: ${linesOf(look.sealed_lines, look.sealed > look.sealed_lines.length)}.`),
+    look.equal > 0 && h("p", { class: "warn" },
+      `${many(look.equal, "event")} ${look.equal > 1 ? "are" : "is"} identical to an earlier event of the `
+      + "file. Each counts separately. If such rows repeat other usage, exclude them with a condition."),
     ...look.warnings.map((text) => h("p", { class: "warn" }, `${text[0].toUpperCase()}${text.slice(1)}.`)),
   ];
 }
@@ -160,14 +169,34 @@ class Loading {
     return h("form", { class: "row tools", submit }, h("label", {}, "The whole file is the usage of the account", h("input", { name: "one_account", required: true })), h("button", {}, "Use this account"));
   }
 
+  /** Returns a form that adds a condition to the filter on rows, with a button to remove each condition. */
+  filter() {
+    const { where } = this.chosen.answers;
+    const use = (conditions) => {
+      this.chosen.answers.where = conditions;
+      this.look();
+    };
+    const submit = (event) => {
+      event.preventDefault();
+      use([...where, event.target.elements.where.value]);
+    };
+    return h("form", { class: "row tools", submit },
+      h("label", {}, "Only rows where",
+        h("input", { name: "where", required: true, placeholder: "status=ok or JobID!=*.*" })),
+      h("button", {}, "Add the condition"),
+      where.map((one) => h("button",
+        { type: "button", click: () => use(where.filter((other) => other !== one)) }, `Remove ${one}`)));
+  }
+
   /** Does a step. An error that leaves a question open gets a button for each answer. */
   async step(work) {
     try {
       await work();
     } catch (error) {
       const { parameter, choices = [] } = error.document ?? {};
+      const { answers } = this.chosen;
       const answer = (value) => {
-        this.chosen.answers[parameter] = value;
+        answers[parameter] = parameter === "where" ? [...answers.where, value] : value;
         this.look();
       };
       const typed = (event) => {
@@ -177,6 +206,7 @@ class Loading {
       this.show(h("p", { class: parameter ? undefined : "bad", role: "alert" }, error.message),
         h("div", { class: "row" }, choices.map(({ value, meaning }) => h("button", { type: "button", click: () => answer(value) }, parameter === "account" ? meaning : meaning && meaning !== value ? [value.trim(), meaning].filter(Boolean).join(": ") : value))),
         parameter === "account" && this.oneAccount(),
+        answers.where.length > 0 && this.filter(),
         parameter && parameter !== "account" && !choices.length && h("form", { class: "row", submit: typed }, h("label", {}, parameter, h("input", { name: "answer", required: true })), h("button", {}, "Continue")));
     }
   }
@@ -195,7 +225,7 @@ class Loading {
         return this.store(look);
       };
       const without = look.rejected + look.sealed;
-      this.show(preview(look),
+      this.show(preview(look), this.filter(),
         look.accounts === 0 && look.rejections.some(({ detail }) => detail === `${look.account} is empty`) && this.oneAccount(),
         look.rejected > 0 && await refusedRows(this.chosen, look, () => this.look()),
         eventsOf(look) > 0 && h("form", { class: "row tools", submit: store },

@@ -25,6 +25,7 @@ class CheckedRoute:
         self._whole = {
             name for name, kind in get_type_hints(route.params).items() if kind is int
         }  # parameters that are numbers
+        self._repeatable = {name for name, kind in get_type_hints(route.params).items() if kind == list[str]}
         self._no_params = None if _has_required(route.params) else route.params()
         self._decoder = None if route.body is None or route.takes_bytes else decimal_decoder(route.body)
 
@@ -51,6 +52,8 @@ class CheckedRoute:
         for name, text in query:
             if self.route.has_filters and name.startswith("filter."):
                 filters.setdefault(name.removeprefix("filter."), []).append(text)
+            elif name in self._repeatable:
+                values.setdefault(name, []).append(text)
             elif name in values:
                 raise problem(400, "invalid_argument", f"the parameter {name!r:.60} is given twice")
             else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from tallymark import AsyncClient, MetricSchema
@@ -20,6 +20,7 @@ from tallymark_files.ingestion.cloud_events import (
 )
 from tallymark_files.ingestion.load_codes import LoadCodes
 from tallymark_files.ingestion.preview import ACCOUNTS_MAX, FilePreview, MetricPreview, open_times
+from tallymark_files.rows.skipped import FILTERED
 
 _NO_METRIC: Final = "types that no metric counts"
 
@@ -34,13 +35,18 @@ class CloudFile(NamedTuple):
 
 
 def read_cloud_file(
-    table: Table, schemas: dict[str, MetricSchema], on_rows: Callable[[int], None], now_ns: int
+    table: Table,
+    where: Sequence[str],
+    schemas: dict[str, MetricSchema],
+    on_rows: Callable[[int], None],
+    now_ns: int,
 ) -> CloudFile | None:
     """Read a file of CloudEvents of which metrics count some; return None for any other file.
 
-    `on_rows` is told the number of lines so far. Periods are sealed as at `now_ns`.
+    `where` has the conditions of a filter. `on_rows` is told the number of lines so far. Periods are sealed
+    as at `now_ns`.
     """
-    found = cloud_table(table)
+    found = cloud_table(table, where)
     counting = counting_of(schemas.values())
     if found is None or not counting:
         return None
@@ -65,6 +71,10 @@ def read_cloud_file(
         if len(look.accounts) < ACCOUNTS_MAX:
             look.accounts |= {event.account_id for event in part.events}
         on_rows(look.rows)
+    look.rows += found.filtered
+    look.warnings = found.warnings
+    if found.filtered:
+        look.left_out[FILTERED] = found.filtered
     return CloudFile(found, counting, schemas, look) if look.metrics else None
 
 

@@ -7,6 +7,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+_EQUAL = Meta(
+    description="Events that are identical to an earlier event of the file, and count separately. If they "
+    "repeat other usage, give `id`, or exclude their rows with `where`."
+)
+
 
 class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How to read the file. Omitted parameters are detected."""
@@ -33,6 +38,14 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     id: Annotated[str | None, Meta(description="The column of event ids.")] = None
     operation: Annotated[str | None, Meta(description="The column of operations: add or remove.")] = None
     properties: Annotated[str | None, Meta(description="Columns of properties: region,plan=tier.")] = None
+    where: Annotated[
+        list[str],
+        Meta(
+            description="Load only rows that meet `COLUMN=TEXT` or `COLUMN!=TEXT`, where `*` stands for "
+            "any characters; repeatable. A row must meet all conditions, but those with `=` on one column "
+            "are alternatives."
+        ),
+    ] = []
     zone: Annotated[
         str | None, Meta(description="The time zone of times that have none. Default: the metric's.")
     ] = None
@@ -44,6 +57,14 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = None
     decimal_sign: Annotated[
         Literal[".", ","] | None, Meta(description="Whether 1.234 is 1234 or a little over 1.")
+    ] = None
+    duration_format: Annotated[
+        Literal["hh:mm", "mm:ss"] | None,
+        Meta(description="The meaning of durations with two parts, such as 12:34."),
+    ] = None
+    duration_unit: Annotated[
+        Literal["seconds", "minutes", "hours", "days"] | None,
+        Meta(description="The unit in which durations such as 01:30:00 count. Default: seconds."),
     ] = None
     round: Annotated[
         Literal["true", "false"],
@@ -87,6 +108,10 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     encoding: Annotated[str | None, Meta(description="The encoding of text, such as cp1252.")] = None
     delimiter: Annotated[str | None, Meta(description="The separator of columns.")] = None
     sheet: Annotated[str | None, Meta(description="The sheet of a workbook.")] = None
+    rows: Annotated[
+        str | None,
+        Meta(description="The list in a JSON file whose entries are the rows, such as `days.groups`."),
+    ] = None
     member: Annotated[str | None, Meta(description="The file in a zip archive.")] = None
 
 
@@ -127,10 +152,10 @@ class FileLook(msgspec.Struct, frozen=True):
     rows: int
     accounts: int
     metrics: list[FileMetric]
-    left_out: dict[str, int]  # rows that are no usage, by reason
+    left_out: dict[str, int]  # rows that are no usage, or that `where` excludes, by reason
     rejected: int
     rejections: list[FileRow]  # the first of them
-    equal: int = 0  # events that say the same as an earlier one of the file, and count as further ones
+    equal: Annotated[int, _EQUAL] = 0
     sealed: Annotated[
         int,
         Meta(
@@ -139,7 +164,8 @@ class FileLook(msgspec.Struct, frozen=True):
     ] = 0
     sealed_lines: Annotated[list[int], Meta(description="The line numbers of the first sealed rows.")] = []
     warnings: Annotated[
-        list[str], Meta(description="Warnings about account names that look like other names.")
+        list[str],
+        Meta(description="Warnings about account names that look like other names, and about `where`."),
     ] = []
 
 
@@ -157,8 +183,8 @@ class FileLoaded(msgspec.Struct, frozen=True):
     rows: int
     stored: int  # events, by this request
     duplicates: int  # events that were there already
-    left_out: int  # rows that are no usage
-    equal: int = 0  # events that say the same as an earlier one of the file, and count as further ones
+    left_out: int  # rows that are no usage, or that `where` excludes
+    equal: Annotated[int, _EQUAL] = 0
     without: Annotated[
         list[str],
         Meta(
@@ -190,7 +216,8 @@ class FileLoaded(msgspec.Struct, frozen=True):
     ] = 0
     created: Annotated[list[str], Meta(description="Metrics that were created for the file.")] = []
     warnings: Annotated[
-        list[str], Meta(description="Warnings about account names that look like other names.")
+        list[str],
+        Meta(description="Warnings about account names that look like other names, and about `where`."),
     ] = []
     other_loads: Annotated[
         list[str],

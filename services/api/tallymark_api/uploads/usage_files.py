@@ -190,8 +190,12 @@ async def _store(read: _Read | CloudFile, params: FileParams, order: FileToLoad)
             refused, count = stored.refused, len(stored.refused)
         else:
             done, refused, count = await _load(client, read, _manner(params), codes)
-        done = msgspec.structs.replace(done, warnings=name_warnings(read.look.accounts))
+        done = msgspec.structs.replace(done, warnings=_warnings(read.look))
         return FileStored(done, count, _refusal(done, refused, count))
+
+
+def _warnings(look: FilePreview) -> list[str]:
+    return [*name_warnings(look.accounts), *map(_with_parameters, look.warnings)]
 
 
 def _manner(params: FileParams) -> Manner:
@@ -199,6 +203,8 @@ def _manner(params: FileParams) -> Manner:
         date_order=params.date_order or "",
         time_unit=params.time_unit or "",
         decimal_sign=params.decimal_sign or "",
+        duration_format=params.duration_format or "",
+        duration_unit=params.duration_unit or "",
         zone=params.zone,
         rounds=params.round == "true",
         at_ns=None if params.at is None else to_ns(params.at),
@@ -230,7 +236,11 @@ def _read(body: bytes, wanted: FileToRead) -> _Read | CloudFile:
     if params.delimiter is not None and len(params.delimiter) != 1:
         raise InvalidRequestError("delimiter must be one character")
     form = Form(
-        encoding=params.encoding, delimiter=params.delimiter, sheet=params.sheet, member=params.member
+        encoding=params.encoding,
+        delimiter=params.delimiter,
+        sheet=params.sheet,
+        member=params.member,
+        rows=params.rows,
     )
     said = Said(
         account=params.account,
@@ -242,6 +252,7 @@ def _read(body: bytes, wanted: FileToRead) -> _Read | CloudFile:
         id=params.id,
         operation=params.operation,
         properties=None if params.properties is None else _properties(params.properties),
+        where=tuple(params.where),
     )
     table = open_table(SourceFile.of_bytes(params.name, body), form, unpacked_max=limits.FILE_UNPACKED_MAX)
     if not has_rows(table, said):
@@ -252,7 +263,7 @@ def _read(body: bytes, wanted: FileToRead) -> _Read | CloudFile:
         return CloudFile(None, {}, existing, FilePreview(metrics=named))
     now_ns = wanted.now_ns
     if said.metric is None and said.metric_column is None:
-        events = read_cloud_file(table, every, check, now_ns)
+        events = read_cloud_file(table, said.where, every, check, now_ns)
         if events is not None:
             return events
     table, said = arranged(table, said, existing)
@@ -402,5 +413,5 @@ def _looked(
         "rejections": [FileRow(row.line, _with_parameters(row.reason)) for row in look.refused],
         "sealed": look.sealed_rows,
         "sealed_lines": look.sealed_lines,
-        "warnings": name_warnings(look.accounts),
+        "warnings": _warnings(look),
     }

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallymark_node.cli.common import STATUS_REFUSED, Options, ignore_unread, tell
-from tallymark_node.cli.ingest_outcome import differing_note, warn_of_names
+from tallymark_node.cli.ingest_outcome import differing_note, warn
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -27,6 +27,7 @@ class Choices(NamedTuple):
     rejects_path: str | None
     default_rejects: str
     saved_options: str  # for loading the rejected lines later
+    where: tuple[str, ...]  # the conditions that an event must meet
     in_flight: int
     load_name: str | None
     load_mark: str  # of the load's version; "": any
@@ -50,7 +51,7 @@ async def load_cloud_events(
     existing: dict[str, MetricSchema],
 ) -> Done | None:
     """Load a file of CloudEvents for which there are metrics; return None for any other file."""
-    table = None if source.is_live else await asyncio.to_thread(_table_of, source, form)
+    table = None if source.is_live else await asyncio.to_thread(_table_of, source, form, choices.where)
     if table is None:
         return None
     from tallymark_files.ingestion.cloud_events import check_loads, counting_of, preview_types
@@ -67,16 +68,22 @@ async def load_cloud_events(
     if choices.load_name is not None:
         check_loads(existing[code] for code in look.counted)
     if not options.as_json:
-        _show(source.name, look, counting)
+        _show(source.name, look, counting, table.filtered)
     if choices.is_look:
+        warn((), table.warnings)
         if options.as_json:
-            _document(types=dict(look.types), counts_for=dict(look.counted), rows=look.lines)
+            _document(
+                types=dict(look.types),
+                counts_for=dict(look.counted),
+                rows=look.lines + table.filtered,
+                filtered=table.filtered,
+            )
         return Done(None)
     choices.confirm(look.counted.total())
     return Done(await _Load(options, client, table, counting, choices, list(look.counted)).run())
 
 
-def _table_of(source: SourceFile, form: Form) -> CloudTable | None:
+def _table_of(source: SourceFile, form: Form, where: tuple[str, ...]) -> CloudTable | None:
     """Return the file's table if it has CloudEvents."""
     from tallymark_files.cells.columns import UnclearError
     from tallymark_files.formats.detection import open_table
@@ -84,12 +91,13 @@ def _table_of(source: SourceFile, form: Form) -> CloudTable | None:
     from tallymark_protocol.errors import InvalidRequestError
 
     try:
-        return cloud_table(open_table(source, form))
+        table = open_table(source, form)
     except (InvalidRequestError, UnclearError):
         return None  # the other way to load it says what is wrong
+    return cloud_table(table, where)
 
 
-def _show(name: str, look: CloudPreview, counting: Counting) -> None:
+def _show(name: str, look: CloudPreview, counting: Counting, filtered: int) -> None:
     from tallymark_node import output
 
     output.line(f"{output.printable(name)}: {look.lines:,} CloudEvents, by type")
@@ -102,6 +110,8 @@ def _show(name: str, look: CloudPreview, counting: Counting) -> None:
         for kind, count in look.types.most_common(_TYPES_SHOWN)
     ]
     output.table(("type", "events", "metrics"), rows, numbers={1})
+    if filtered:
+        output.line(f"filtered: {filtered:,} more, which --where excludes")
 
 
 class _Load:
@@ -163,7 +173,7 @@ class _Load:
             self._rejects.close()
         if not self._rejects.count:
             self._rejects.remove_stale()
-        warn_of_names(self._accounts)
+        warn(self._accounts, self._table.warnings)
         with ignore_unread():
             self._report()
         if self._staged is not None:
@@ -197,25 +207,28 @@ class _Load:
     def _report(self) -> None:
         from tallymark_node import output
 
-        rejects = self._rejects
+        rejects, filtered = self._rejects, self._table.filtered
         if self._options.as_json:
             _document(
-                rows=self.rows,
+                rows=self.rows + filtered,
                 stored=self.stored,
                 duplicates=self.duplicates,
                 differing=self.differing,
                 rejected=rejects.count,
-                left_out=self.left_out,
+                left_out=self.left_out + filtered,
+                filtered=filtered,
                 rejects_file=rejects.path if rejects.count else None,
             )
             return
         facts = [
-            ("events in the file", f"{self.rows:,}"),
+            ("events in the file", f"{self.rows + filtered:,}"),
             ("stored", f"{self.stored:,}, counting each event once per matching metric"),
             ("stored before", f"{self.duplicates:,}{differing_note(self.differing)}"),
             ("rejected", f"{rejects.count:,}" + (f", see {rejects.path}" if rejects.count else "")),
             ("left out", f"{self.left_out:,}, because no metric counts their types"),
         ]
+        if filtered:
+            facts.append(("filtered", f"{filtered:,}, which --where excludes"))
         output.facts(facts)
         for line, reason in rejects.first:
             tell(f"  line {line}: {output.printable(reason)}")

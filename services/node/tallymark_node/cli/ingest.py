@@ -75,6 +75,13 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
     help="Column to store as a property; repeatable. [default: the metric's dimensions]",
 )
 @click.option(
+    "--where",
+    multiple=True,
+    metavar="CONDITION",
+    help="Load only rows that meet COLUMN=TEXT or COLUMN!=TEXT, where * stands for any characters; "
+    "repeatable. A row must meet all conditions, but those with = on one column are alternatives.",
+)
+@click.option(
     "--zone", metavar="ZONE", help="Time zone for times that have none. [default: the metric's time zone]"
 )
 @click.option(
@@ -92,6 +99,16 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
     "--decimal-sign",
     type=click.Choice((".", ",")),
     help="Decimal separator, which decides whether 1.234 is 1234 or a little over 1.",
+)
+@click.option(
+    "--duration-format",
+    type=click.Choice(("hh:mm", "mm:ss")),
+    help="Meaning of durations with two parts, such as 12:34.",
+)
+@click.option(
+    "--duration-unit",
+    type=click.Choice(("seconds", "minutes", "hours", "days")),
+    help="Unit in which durations such as 01:30:00 count. [default: seconds]",
 )
 @click.option("--round", "rounds", is_flag=True, help="Round values that have more decimals than the metric.")
 @click.option(
@@ -145,6 +162,11 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
 @click.option("--encoding", help="Encoding of a text file, such as cp1252.")
 @click.option("--delimiter", help="Column separator.")
 @click.option("--sheet", help="Sheet to read from a workbook.")
+@click.option(
+    "--rows",
+    metavar="LIST",
+    help="List in a JSON file whose entries are the rows, such as data or days.groups. [default: detected]",
+)
 @click.option("--member", metavar="NAME", help="File to read from a zip archive.")
 @click.option(
     "--rejects",

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from tallymark_files.mapping import Manner
     from tallymark_files.recognition.plan import FilePlan
 
+FILTER_ADVICE = "if such rows repeat other usage, leave them out with --where 'COLUMN!=TEXT'"
+
 
 def differing_note(differing: int) -> str:
     """Return how many of the events that are stored already differ from the file's."""
@@ -24,11 +26,11 @@ def differing_note(differing: int) -> str:
     return f", {differing:,} of them with a different value, time or property: the stored version counts"
 
 
-def warn_of_names(accounts: Collection[int | str]) -> None:
-    """Say which accounts have names that readers take for other names."""
+def warn(accounts: Collection[int | str], of_filter: Sequence[str]) -> None:
+    """Warn about names of accounts that readers take for other names, and about the filter."""
     from tallymark_files.ingestion.lookalike_names import name_warnings
 
-    for warning in name_warnings(accounts):
+    for warning in [*name_warnings(accounts), *of_filter]:
         tell(warning)
 
 
@@ -132,6 +134,7 @@ def report(
                 "differing": tally.differing,
                 "rejected": tally.rejected,
                 "left_out": tally.left_out,
+                "filtered": tally.filtered,
                 "unfit_sums": tally.unfit_sums,
                 "equal": tally.equal,
                 "rejects_file": rejects.path if rejects is not None and rejects.count else None,
@@ -149,14 +152,12 @@ def report(
     ]
     if tally.equal:
         repeats = f"; if {other_id} identifies duplicates, give --id {other_id}" if other_id else ""
-        facts.append(
-            (
-                "equal",
-                f"{tally.equal:,}, identical to earlier rows and counted as separate events{repeats}",
-            )
-        )
-    if tally.left_out:
-        facts.append(("left out", f"{tally.left_out:,}, which are not usage"))
+        equal = f"{tally.equal:,}, identical to earlier rows and counted as separate events"
+        facts.append(("equal", f"{equal}{repeats}; {FILTER_ADVICE}"))
+    if tally.filtered:
+        facts.append(("filtered", f"{tally.filtered:,}, which --where excludes"))
+    if tally.left_out > tally.filtered:
+        facts.append(("left out", f"{tally.left_out - tally.filtered:,}, which are not usage"))
     if tally.unfit_sums:
         one = tally.unfit_sums == 1
         facts.append(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tallymark_node import output
+from tallymark_node.cli.ingest_outcome import FILTER_ADVICE
 
 if TYPE_CHECKING:
     from tallymark import MetricSchema
@@ -50,6 +51,8 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
             )
         )
     facts.append(("event ids", mapping.id or "derived from each event's content"))
+    if mapping.where:
+        facts.append(("filter", ", ".join(map(str, mapping.where))))
     unused = [column for column in table.names if column not in mapping.columns()]
     if unused:
         facts.append(("not used", ", ".join(unused[:12]) + (", …" if len(unused) > 12 else "")))
@@ -67,7 +70,7 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
     if look.equal:
         output.line(
             f"equal: {_counted(look.equal, 'event')} identical to an earlier event in the file, each counted "
-            "separately; if they are duplicates, give the column of event ids (--id)"
+            f"separately; if they are duplicates, give the column of event ids (--id); {FILTER_ADVICE}"
         )
     if look.repeated:
         output.line(

@@ -54,11 +54,14 @@ class Request:
             id=given["id_column"],
             operation=given["operation"],
             properties=_properties(given["properties"]),
+            where=given["where"],
         )
         self.manner = Manner(
             date_order=given["date_order"] or "",
             time_unit=given["time_unit"] or "",
             decimal_sign=given["decimal_sign"] or "",
+            duration_format=given["duration_format"] or "",
+            duration_unit=given["duration_unit"] or "",
             zone=given["zone"],
             rounds=given["rounds"],
             is_scaled=given["scaled"],
@@ -75,6 +78,7 @@ class Request:
             delimiter={"\\t": "\t", "tab": "\t"}.get(delimiter, delimiter),
             sheet=given["sheet"],
             member=given["member"],
+            rows=given["rows"],
         )
 
     @property
@@ -86,6 +90,9 @@ class Request:
         """Take the answer to a question as if the command line had it."""
         import msgspec
 
+        if option == "where":
+            self.said = msgspec.structs.replace(self.said, where=(*self.said.where, answer))
+            return
         if option == "one_account":
             self.said = msgspec.structs.replace(self.said, account=None)
         for name in ("said", "manner", "form"):
@@ -96,6 +103,7 @@ class Request:
 
 def request_of(file: str, given: dict[str, Any]) -> Request:
     """Check the options that exclude each other."""
+    from tallymark_files.rows.row_filter import conditions_of
     from tallymark_protocol.errors import InvalidRequestError
     from tallymark_protocol.periods.zones import transitions
 
@@ -123,6 +131,10 @@ def request_of(file: str, given: dict[str, Any]) -> Request:
             raise click.BadParameter(
                 f"{given['zone']!r:.60} is not a time zone, such as Europe/Berlin", param_hint="--zone"
             ) from None
+    try:
+        conditions_of(given["where"])
+    except InvalidRequestError as error:
+        raise click.UsageError(error.message) from None
     return Request(file, given)
 
 
@@ -153,7 +165,7 @@ def as_before(
         before["load_mark"] = ""
     said = {name: value for name, value in given.items() if value not in (None, "", (), False)}
     if request.says_metric:
-        kept = ("load_mark", *(("load_name", "applies") if given["load_name"] is None else ()))
+        kept = ("load_mark", "where", *(("load_name", "applies") if given["load_name"] is None else ()))
         found = request_of(file, {**given, **{name: before[name] for name in kept}, **said})
     else:
         found = request_of(file, {**{name: before[name] for name in given}, **said})
@@ -161,12 +173,13 @@ def as_before(
     return found
 
 
-def saved_load(request: Request) -> list[str]:
-    """Return the options by which further rows come into the same load."""
+def saved_selection(request: Request) -> list[str]:
+    """Return the options by which further rows pass the same filter, and come into the same load."""
+    where = [word for condition in request.said.where for word in ("--where", condition)]
     if request.load_name is None:
-        return []
+        return where
     mark = ["--load-mark", request.load_mark] if request.load_mark else []
-    return ["--load", request.load_name, *mark, *(["--apply"] if request.applies else [])]
+    return [*where, "--load", request.load_name, *mark, *(["--apply"] if request.applies else [])]
 
 
 def saved(plan: FilePlan, manner: Manner, request: Request) -> str:
@@ -195,6 +208,8 @@ def saved(plan: FilePlan, manner: Manner, request: Request) -> str:
         "--date-order": manner.date_order or None,
         "--time-unit": manner.time_unit or None,
         "--decimal-sign": manner.decimal_sign or None,
+        "--duration-format": manner.duration_format or None,
+        "--duration-unit": manner.duration_unit or None,
         "--round": "" if manner.rounds else None,
         "--scaled": "" if manner.is_scaled else None,
         "--sums": manner.sums or None,
@@ -214,7 +229,7 @@ def saved(plan: FilePlan, manner: Manner, request: Request) -> str:
         (key, key) for key in own
     }:
         words += [word for key, column in mapping.properties for word in ("--property", f"{key}={column}")]
-    return shlex.join(words + saved_load(request))
+    return shlex.join(words + saved_selection(request))
 
 
 def _properties(items: tuple[str, ...]) -> tuple[tuple[str, str], ...] | None:

@@ -14,11 +14,11 @@ from tallymark_node.cli.common import STATUS_REFUSED, Options, answerable, ask, 
 from tallymark_node.cli.ingest_outcome import (
     report,
     tell_of_repeats,
-    warn_of_names,
+    warn,
     warn_of_repeats,
     warn_of_source,
 )
-from tallymark_node.cli.ingest_request import Request, saved, saved_load
+from tallymark_node.cli.ingest_request import Request, saved, saved_selection
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -41,7 +41,7 @@ class IngestRun:
         self._client = client
         self._source = source
         self._request = request
-        self._has_warned = False  # of the accounts' names
+        self._has_warned = False  # of the accounts' names and the filter
 
     async def run(self) -> int | None:
         """Plan, show, ask and load. Return the exit status."""
@@ -74,7 +74,7 @@ class IngestRun:
                 document_of(plan, look)
             elif request.is_look or not self._options.as_json:
                 show_plan(self._source.name, table, plan, look, request.manner.zone)
-            warn_of_names(look.accounts)
+            warn(look.accounts, look.warnings)
             self._has_warned = True
             if request.is_look:
                 return STATUS_REFUSED if look.rejected else None
@@ -108,7 +108,8 @@ class IngestRun:
             confirm=lambda events: None if request.is_sure else self._confirm(events),
             rejects_path=request.rejects_path,
             default_rejects=_rejects_path(request.file),
-            saved_options=shlex.join(["--yes", *saved_load(request)]),
+            saved_options=shlex.join(["--yes", *saved_selection(request)]),
+            where=request.said.where,
             in_flight=request.in_flight or IN_FLIGHT,
             load_name=request.load_name,
             load_mark=request.load_mark,
@@ -325,7 +326,7 @@ class IngestRun:
         if plan.mapping.metric is not None:
             warn_of_repeats(plan, request.manner, tally.metrics)
         if not self._has_warned:
-            warn_of_names(tally.accounts)
+            warn(tally.accounts, tally.warnings)
         tell_of_repeats(repeats, plan.mapping.properties)
         seconds = (clock.monotonic_ns() - started) / 1e9
         with ignore_unread():
