@@ -1,4 +1,5 @@
 # `make demo` and `make test` need nothing on a fresh Debian or Ubuntu machine but Python, make and git.
+# On macOS `make test` also needs Homebrew, for etcd. Both targets keep to what macOS has: make 3.81, bash 3.2, BSD's tools.
 SHELL := /bin/bash
 PYTHON ?= python3
 VENV := .venv
@@ -18,15 +19,15 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 .PHONY: help demo test test-all core check format bench clean
 
 help: ## what there is
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-15s %s\n", $$1, $$2 }'
 
 # Debian splits ensurepip off into python3-venv; a machine with plain Python gets it here.
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "Tallymark needs Python 3.11 or newer; set PYTHON=/path/to/python3.11"; exit 1; }
+		{ echo "Tallymark needs Python 3.11 or newer; set PYTHON=/path/to/python3.11 (on macOS: brew install python@3.13, then PYTHON=python3.13)"; exit 1; }
 	@$(PYTHON) -m venv $(VENV) 2>/dev/null || { rm -rf $(VENV); \
-		echo "installing python3-venv"; \
 		SUDO=$$(test $$(id -u) = 0 || echo sudo); \
+		command -v apt-get >/dev/null && echo "installing python3-venv" && \
 		$$SUDO apt-get update -q && $$SUDO apt-get install -y -q --no-install-recommends python3-venv; \
 		$(PYTHON) -m venv $(VENV); }
 
@@ -73,7 +74,7 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 # replacement would get a finished file, and wait for ever.
 PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
 BY_FILE = --dist loadfile --no-loadscope-reorder
-.PHONY: ci test-ci test-long test-sim test-slow test-timed test-part test-tools test-images catching-seeds
+.PHONY: ci test-ci test-long test-sim test-slow test-timed test-posix test-part test-tools test-images catching-seeds
 test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
 
@@ -88,7 +89,7 @@ test-ci: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler 
 test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
 	@$(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only $(ONLY))
 
-test-all: test test-ci test-sim test-slow test-timed ## every test but those of containers
+test-all: test test-ci test-sim test-slow test-timed test-posix ## every test but those of containers
 
 # The simulator's tests share no fixtures.
 test-sim: $(VENV)/.test core compiler ## the simulator's fixed seeds, and the deliberate defects
@@ -101,6 +102,14 @@ test-slow: test-tools
 TIMED = tests/integration/test_body_budgets.py tests/integration/test_greedy_callers.py
 test-timed: $(VENV)/.test core
 	$(PYTEST) --tier long $(TIMED)
+
+# The tests beyond the quick ones are those of the processes that end with their parents, and of their limits.
+POSIX = tests/integration/test_kill.py::test_25_kills_under_load services/api/tests/test_api_file_limits.py \
+	tests/integration/test_processes.py::test_a_folder_of_one_process_is_taken_over_and_outlives_the_parent
+test-posix: $(VENV)/.test etcd network core ## the quick tests and 25 kills under load, with /proc and all calls of Linux hidden
+	@.ci/install-server lsof lsof
+	tests/posix/without-linux $(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
+	tests/posix/without-linux $(PYTEST) $(POSIX)
 
 test-part: $(VENV)/.test etcd core ## all tiers of the tests in TESTS=…
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)
@@ -147,7 +156,7 @@ fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: 
 	$(BIN)/python libs/core/fuzzing.py $(TARGET) --seconds $(SECONDS)
 
 etcd: ## install etcd, which tests of clusters run, where there is none
-	@.ci/install-server etcd etcd-server
+	@.ci/install-server etcd etcd-server etcd
 
 proxies: ## install nginx and haproxy, which tests put in front of the API, where they aren't there
 	@.ci/install-server nginx nginx-light
@@ -163,7 +172,7 @@ node: ## install Node.js, in which tests run the JavaScript client, where there 
 	@.ci/install-node
 
 .PHONY: kubectl pythons
-pythons: $(VENV)/.test ## find or install the versions of Python that the package names
+pythons: $(VENV)/.test ## find or install the versions of Python that the package names: Debian's, pyenv's and conda-forge's
 	@.ci/install-pythons
 
 kubectl: | $(BIN)/python ## install kubectl into .tools, which renders the Kubernetes manifests in tests
@@ -205,10 +214,11 @@ screenshots: $(VENV)/.test browser core ## take the manual's pictures of the scr
 .PHONY: wheels
 DIST ?= dist
 WHEEL = { $(UV) build -q --wheel --no-create-gitignore --out-dir $(DIST); } || $(BIN)/python -m pip wheel -q --no-deps --wheel-dir $(DIST) .
-wheels: | $(BIN)/python ## build wheels into DIST=…: for Linux on x86-64 and ARM, and the SDK alone for other systems
+wheels: | $(BIN)/python ## build wheels into DIST=…: for Linux on x86-64 and ARM, macOS on ARM, and the SDK alone for other systems
 	rm -f $(DIST)/tallymark-*.whl
-	export TALLYMARK_WHEEL_FOR=x86_64; $(WHEEL)
-	export TALLYMARK_WHEEL_FOR=aarch64; $(WHEEL)
+	export TALLYMARK_WHEEL_FOR=manylinux_2_17_x86_64; $(WHEEL)
+	export TALLYMARK_WHEEL_FOR=manylinux_2_17_aarch64; $(WHEEL)
+	export TALLYMARK_WHEEL_FOR=macosx_11_0_arm64; $(WHEEL)
 	export TALLYMARK_CORE=0; $(WHEEL)
 	cd $(DIST) && sha256sum tallymark-*.whl > SHA256SUMS
 

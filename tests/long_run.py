@@ -26,7 +26,7 @@ PART_MINUTES = 5.0
 SLICE_MIN_S, SLICE_MAX_S = 10.0, 120.0  # the time for which one search has the processors
 FIRST_NEW_SEED = 1_000_000  # all fixed seeds are lower
 REPEAT = "repeat: "  # begins the line with which pytest and the simulator name a failure's command
-SIM, CONTAINERS = ROOT / "tests" / "sim", ROOT / "tests" / "containers"
+SIM, CONTAINERS, POSIX = (ROOT / "tests" / name for name in ("sim", "containers", "posix"))
 # By folder, the targets of make that install what its tests need besides etcd.
 TOOLS = {
     "benchmarks": ["peers"],
@@ -106,7 +106,7 @@ def plan_of(only: str | None) -> Plan:
     """
     if only in {None, "seeds"}:
         searches = [*SEARCHES, *_property_tests(ROOT / "libs", ROOT / "services", ROOT / "tests")]
-        tests = ["make", "--keep-going", "check", "test", "test-ci", "test-slow", "integration"]
+        tests = ["make", "--keep-going", "check", "test", "test-ci", "test-slow", "test-posix", "integration"]
         return (
             Plan([], None, searches) if only else Plan([tests], ["make", "test-sim", "TIER=long"], searches)
         )
@@ -121,6 +121,8 @@ def plan_of(only: str | None) -> Plan:
     searches = [search for search in SEARCHES if _overlap(search.folder, path)] + _property_tests(path)
     if path.is_relative_to(CONTAINERS):
         return Plan([["make", "integration", tests]], None, searches)
+    if path == POSIX:
+        return Plan([["make", "test-posix", "test-part", tests]], None, searches)
     if path.is_relative_to(SIM):
         return Plan([["make", "test-sim", "TIER=quick,ci,long", tests]], None, searches)
     tools = [tool for folder, some in TOOLS.items() if _overlap(ROOT / folder, path) for tool in some]

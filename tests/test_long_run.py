@@ -10,7 +10,7 @@ from .sim.profile import NAMES, ROOT
 
 def test_the_whole_run_has_every_tier_and_every_profile():
     plan = plan_of(None)
-    assert set(plan.tests[0]) >= {"check", "test", "test-ci", "test-slow", "integration"}
+    assert set(plan.tests[0]) >= {"check", "test", "test-ci", "test-slow", "test-posix", "integration"}
     assert plan.idle_tests == ["make", "test-sim", "TIER=long"]
     assert {search.folder.name for search in plan.searches} >= {*NAMES}
 

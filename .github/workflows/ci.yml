@@ -22,3 +22,17 @@ jobs:
           fetch-depth: 0 # the demo meters the history
           persist-credentials: false
       - run: make ci
+
+  macos:
+    runs-on: macos-15 # Apple silicon
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4.2.2
+        with:
+          fetch-depth: 0 # the demo meters the history
+          persist-credentials: false
+      - uses: actions/setup-python@v5.6.0
+        with:
+          python-version: "3.13"
+      - run: make demo
+      - run: make test

@@ -18,3 +18,18 @@ jobs:
       - run: make release TAG="$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}
+
+  # The wheel for macOS is compiled on Linux. Publish the draft only after it has run here.
+  macos:
+    needs: release
+    runs-on: macos-15 # Apple silicon
+    timeout-minutes: 15
+    steps:
+      - uses: actions/setup-python@v5.6.0
+        with:
+          python-version: "3.13"
+      - run: gh release download "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --pattern '*macosx*.whl'
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - run: pip install "$(echo tallymark-*.whl)[local]"
+      - run: tallymark demo

@@ -22,7 +22,12 @@ from pathlib import Path
 
 NATIVE = Path(__file__).parent / "tallymark_core" / "native"
 LIBRARY = NATIVE / "tallymark_core.so"
-OLD_GLIBC = "gnu.2.17"  # as zig names it
+# By the platform tag of each published wheel, zig's name of its target.
+WHEEL_TARGETS = {
+    "manylinux_2_17_x86_64": "x86_64-linux-gnu.2.17",
+    "manylinux_2_17_aarch64": "aarch64-linux-gnu.2.17",
+    "macosx_11_0_arm64": "aarch64-macos.11.0",
+}
 # Integers wrap, and structs are laid over arrays of numbers.
 FLAGS = ["-std=c17", "-O3", "-fPIC", "-fwrapv", "-fno-strict-aliasing", "-fvisibility=hidden"]
 
@@ -53,13 +58,19 @@ def _works(compiler: list[str]) -> bool:
             return False
 
 
-def zig_compiler(machine: str = platform.machine(), libc: str = "") -> list[str]:
-    """Return the command of the compiler in the package `ziglang`, for a kind of processor. Raises CompileError."""
+def zig_compiler(target: str = "") -> list[str]:
+    """Return the command of the compiler in the package `ziglang`, for a target or for this machine. Raises CompileError."""
     if importlib.util.find_spec("ziglang") is None:
         raise CompileError("no working C compiler was found, and the ziglang package isn't installed")
     # Without a target it compiles for the very processor that it runs on.
-    libc = libc or (OLD_GLIBC if platform.libc_ver()[0] == "glibc" else "musl")
-    return [sys.executable, "-m", "ziglang", "cc", "-target", f"{machine}-linux-{libc}"]
+    return [sys.executable, "-m", "ziglang", "cc", "-target", target or _own_target()]
+
+
+def _own_target() -> str:
+    machine = platform.machine().replace("arm64", "aarch64")
+    if sys.platform == "darwin":
+        return f"{machine}-macos.11.0"
+    return f"{machine}-linux-{'gnu.2.17' if platform.libc_ver()[0] == 'glibc' else 'musl'}"
 
 
 def compile_core(target: Path = LIBRARY, flags: tuple[str, ...] = (), compiler: Sequence[str] = ()) -> None:
@@ -68,7 +79,8 @@ def compile_core(target: Path = LIBRARY, flags: tuple[str, ...] = (), compiler: 
     Raises:
         CompileError: why there is no new library.
     """
-    build(compiler or find_compiler() or zig_compiler(), core_sources(), target, flags, ("-shared", "-s"))
+    link_flags = ("-shared",) if sys.platform == "darwin" else ("-shared", "-s")  # Apple's linker has no -s
+    build(compiler or find_compiler() or zig_compiler(), core_sources(), target, flags, link_flags)
 
 
 def core_sources() -> list[Path]:

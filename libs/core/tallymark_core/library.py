@@ -187,8 +187,8 @@ class Core(Signatures):
             without_lock, with_lock = ctypes.CDLL(str(path)), ctypes.PyDLL(str(path))
         except OSError as error:
             raise CoreMissingError(
-                f"servers need the native core, which this installation lacks ({error}): install Tallymark on Linux, "
-                "without TALLYMARK_CORE=0"
+                f"servers need the native core, which this installation lacks ({error}): install Tallymark on Linux "
+                "or macOS, without TALLYMARK_CORE=0"
             ) from None
         without_lock.tm_header_digest.restype = ctypes.c_uint64
         if without_lock.tm_header_digest() != header_digest(text):

@@ -51,6 +51,6 @@ def test_mutations_of_the_corpus_pass(program, target, tmp_path):
 def test_arm_gives_the_same_answers(program, tmp_path):
     """The core compiles for 64-bit ARM, and answers there to every input of the corpus as it does here."""
     arm, corpus = tmp_path / "fuzz", FUZZING["CORPUS"]
-    FUZZING["build_targets"](arm, FUZZING["compiling"].zig_compiler("aarch64"), ())
+    FUZZING["build_targets"](arm, FUZZING["compiling"].zig_compiler("aarch64-linux-gnu.2.17"), ())
     answers = finish(["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu", arm, corpus])
     assert answers == finish([program, corpus])
