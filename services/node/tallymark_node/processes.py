@@ -52,6 +52,7 @@ from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
 from tallymark_runtime.system.clock import RealClock
 from tallymark_runtime.system.randomness import new_random
+from tallymark_runtime.system.system_calls import processor_count
 from tallymark_store import memory_budget
 from tallymark_store.engine import histories
 
@@ -87,7 +88,7 @@ def process_count(settings: Settings) -> int:
     """
     stores = store_count(Path(settings.data_dir))
     if settings.processes == "auto":
-        return max(len(os.sched_getaffinity(0)), stores)
+        return max(processor_count(), stores)
     if settings.processes and int(settings.processes) < stores:
         raise InvalidRequestError(
             f"the data in {settings.data_dir} has {stores} stores, and needs as many processes: for fewer, restore a "

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tallymark_framing.addresses import join_address
+from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
@@ -106,6 +107,8 @@ async def running(
         raise InvalidRequestError(f"there is no role {role!r}; there are: {', '.join(ROLES)}")
     if settings.test_clock:
         raise InvalidRequestError(ONE_PROCESS)
+    if not IS_LINUX:
+        report("warning: clusters are supported only on Linux; on this system use `tallymark dev`")
     rng, stop = new_random(), stop or asyncio.Event()
     clock = SteadyClock(RealClock(), report)
     listen = join_address(settings.host, settings.port)
