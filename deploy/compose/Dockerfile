@@ -24,6 +24,7 @@ FROM ${BASE_IMAGE}
 ENV PATH=/opt/tallymark/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     TALLYMARK_HOST=0.0.0.0 \
+    TALLYMARK_ROLES_PORT=7002 \
     TALLYMARK_DATA_DIR=/var/lib/tallymark \
     TALLYMARK_TELEMETRY=0.0.0.0:9100
 RUN echo 'tallymark:x:10001:10001:Tallymark:/var/lib/tallymark:/usr/sbin/nologin' >> /etc/passwd \
@@ -33,7 +34,7 @@ RUN echo 'tallymark:x:10001:10001:Tallymark:/var/lib/tallymark:/usr/sbin/nologin
 COPY --from=build /opt/tallymark /opt/tallymark
 USER tallymark
 WORKDIR /var/lib/tallymark
-EXPOSE 7001 7080 9100 9101
+EXPOSE 7001 7002 7003 7080 9100 9101
 STOPSIGNAL SIGTERM
 # Asks the role itself whether it serves. A store that recovers a long log takes its time.
 HEALTHCHECK --interval=3s --timeout=5s --start-period=60s --retries=5 CMD ["python", "-m", "tallymark_node.health"]

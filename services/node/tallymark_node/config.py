@@ -53,6 +53,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     advertise: str = ""
     # The `host:port` at which the API role reaches this node, if that differs from `advertise`.
     advertise_inside: str = ""
+    # For Python clients and commands outside the machine or container of `tallymark dev`: the alerts role listens on this
+    # port of `host`, and each process's query node on one of the next ports. Clients are told the host of `advertise`.
+    # 0: these roles listen on loopback.
+    roles_port: int = 0
     # The `host:port` of `/metrics`, `/healthz` and `/readyz`. Empty: off.
     telemetry: str = ""
     # The `host:port` of gRPC health checks and cluster administration. Empty: off.
@@ -221,6 +225,7 @@ _YEARS_S = 10 * 366 * 86_400
 _BOUNDS: dict[str, tuple[float, float]] = {
     "port": (0, 65_535),
     "api_port": (0, 65_535),
+    "roles_port": (0, 65_000),
     "poll_us": (0, 10_000),
     "partition_count": (1, limits.PARTITIONS_MAX),
     "replication_factor": (1, limits.REPLICAS_MAX),

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from tallymark_api import instance as api
-from tallymark_framing.addresses import join_address
+from tallymark_framing.addresses import join_address, split_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
 from tallymark_node.config import ROLES, Settings
@@ -25,7 +25,7 @@ from tallymark_node.dev_clock import do_due_work, open_clock
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
-from tallymark_node.protection import follow_keys, new_secret, protected, warn_if_open
+from tallymark_node.protection import HOSTS_EVERYWHERE, follow_keys, new_secret, protected, warn_if_open
 from tallymark_node.roles import (
     end,
     lease_coordinator,
@@ -47,6 +47,8 @@ from tallymark_runtime.system.clock import Clock, RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
+
+_INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -131,6 +133,17 @@ def api_listen(settings: Settings, report: Callable[[str], None]) -> str:
     return join_address(settings.host, 0)
 
 
+def _role_addresses(settings: Settings, offset: int) -> tuple[Settings, str]:
+    """Return the settings with the address that clients are told for the query node or the alerts role, and where it listens."""
+    if not settings.roles_port:
+        return msgspec.structs.replace(settings, advertise="", advertise_inside=""), _INNER
+    port = settings.roles_port + offset
+    host = split_address(settings.advertise)[0] if settings.advertise else settings.host
+    told = join_address("127.0.0.1" if host in HOSTS_EVERYWHERE else host, port)
+    listen = join_address(settings.host, port)
+    return msgspec.structs.replace(settings, advertise=told, advertise_inside=listen), listen
+
+
 @contextlib.asynccontextmanager
 async def running(settings: Settings, report: Callable[[str], None] = lambda _: None) -> AsyncIterator[Node]:
     """Start the coordinator and all roles; stop them at the end.
@@ -176,8 +189,6 @@ async def roles_running(
     """
     rng = new_random()
     clock: Clock = SteadyClock(RealClock(), report)
-    # All roles but the gateway and the API listen on loopback.
-    inner = "127.0.0.1:0"
     alone = msgspec.structs.replace(settings, advertise="", advertise_inside="")
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(reachable_locally(asyncio.get_running_loop()))
@@ -210,7 +221,7 @@ async def roles_running(
             if role != "alerts" or place.number == 1:
                 monitor.readiness.starting(role)
         stores = await store.serve(
-            store_config(alone, inner),
+            store_config(alone, _INNER),
             RealDisk(store_folder(Path(settings.data_dir), place.number)),
             monitor.counted("store", fenced),
             clock,
@@ -224,14 +235,16 @@ async def roles_running(
         stack.push_async_callback(stores.close)
         monitor.watch_store(stores)
         counted = monitor.counted("query", fenced)
-        queries, query_task = await start_query(alone, counted, clock, rng, inner, for_callers)
+        told, listen = _role_addresses(settings, place.number)
+        queries, query_task = await start_query(told, counted, clock, rng, listen, for_callers)
         stack.push_async_callback(queries.close)
         monitor.watch_query(queries)
         stack.push_async_callback(end, query_task)
         alerting = None
         if place.number == 1:
             counted = monitor.counted("alerts", fenced)
-            alerting, alerts_task = await start_alerts(alone, counted, clock, rng, inner, for_callers)
+            told, listen = _role_addresses(settings, 0)
+            alerting, alerts_task = await start_alerts(told, counted, clock, rng, listen, for_callers)
             stack.push_async_callback(alerting.close)
             monitor.watch_alerts(alerting)
             stack.push_async_callback(end, alerts_task)

@@ -26,7 +26,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.randomness import secret_bytes
 from tallymark_runtime.system.secret_files import SecretFile
 
-_HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
+HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
 
 
 class Protection:
@@ -168,7 +168,7 @@ async def follow_keys(coordinator: Coordinator, clock: Clock) -> KeyCatalog:
 def warn_if_open(catalog: KeyCatalog, address: str, report: Callable[[str], None]) -> None:
     """Say that everybody who reaches this process may read and write, if that is more than this machine."""
     host, _ = split_address(address)
-    if not catalog.is_required and (host in _HOSTS_EVERYWHERE or not is_loopback(host)):
+    if not catalog.is_required and (host in HOSTS_EVERYWHERE or not is_loopback(host)):
         report(
             f"everybody who can reach {address} may read and write all usage: run `tallymark keys require` to require keys"
         )
