@@ -20,6 +20,7 @@ FIRST_PAGES = {
     "streaming": "guides/stream.html",
     "streamed": "guides/stream.html",
     "unit test": "guides/test-your-billing.html",
+    "macos": "start/install.html",
     "prepaid": "guides/prepaid-credits.html",
 }
 # Clears the last results, types a query until the index is loaded, and returns the address of the first result.
