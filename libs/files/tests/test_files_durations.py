@@ -2,9 +2,11 @@
 
 import pytest
 
+from tallymark_files.ingestion.preview import look_at
 from tallymark_files.mapping import Manner
 from tallymark_protocol.model import AggType, MetricSchema
 
+from .test_files_events import plan_of
 from .test_files_layouts import DAY, question_of, totals_of
 
 
@@ -69,6 +71,13 @@ def test_among_plain_numbers_a_duration_is_rejected_until_its_options_are_given(
     assert "(--duration-unit)" in loaded()[1][3]
     assert "(--duration-format)" in loaded(duration_unit="hours")[1][3]
     assert loaded(duration_unit="hours", duration_format="hh:mm") == ({"c0": 7.5, "c1": 1.5}, {})
+
+
+def test_a_unit_for_a_file_without_durations_gets_a_warning():
+    """The caller may expect seconds to become hours."""
+    for cell, count in (("3600", 1), ("01:00:00", 0)):
+        table, plan, reader = plan_of(file_of(cell), value="elapsed", manner=Manner(duration_unit="hours"))
+        assert len(look_at(table, plan, reader).warnings) == count
 
 
 def test_labels_that_look_like_durations_are_no_values():

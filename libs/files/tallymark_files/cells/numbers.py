@@ -233,6 +233,11 @@ def has_plain_numbers(cells: pa.Array) -> bool:
     return bool(pc.any(pc.match_substring_regex(cells, _PLAIN_CELL)).as_py())
 
 
+def has_durations(cells: pa.Array) -> bool:
+    """Return whether a column has a cell that begins as a duration does."""
+    return bool(pc.any(pc.match_substring_regex(cells, DURATION_CELL)).as_py())
+
+
 def unclear_durations(cells: pa.Array, conflict: str) -> dict[int, str]:
     """Return the durations that can't count in seconds: beside plain numbers, or for a `conflict`."""
     may_be = pc.match_substring_regex(cells, DURATION_CELL).fill_null(False)

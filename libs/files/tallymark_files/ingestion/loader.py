@@ -59,7 +59,7 @@ class Tally(msgspec.Struct):
     metrics: set[str] = set()  # that the file's events count for
     # For warnings about names: the first `ACCOUNTS_MAX` accounts, and later ones with a hidden character.
     accounts: set[int | str] = set()
-    warnings: list[str] = []  # about the filter, once the whole file is read
+    warnings: list[str] = []  # about options, once the whole file is read
 
 
 class RowSink(Protocol):

@@ -64,7 +64,7 @@ class FilePreview(msgspec.Struct):
     sealed: dict[str, MetricPreview] = {}
     sealed_rows: int = 0  # with such an event
     sealed_lines: list[int] = []  # of the first of these rows
-    warnings: list[str] = []  # about the filter
+    warnings: list[str] = []  # about options
 
     def add_sealed_rows(self, lines: list[int]) -> None:
         """Count rows with events in sealed periods, given by their lines."""

@@ -12,8 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import Bools, CellError, Ints, Read, by_distinct, missing_in
-from tallymark_files.cells.durations import unit_conflict
-from tallymark_files.cells.numbers import read_numbers, unclear_durations
+from tallymark_files.cells.numbers import read_numbers
 from tallymark_files.cells.times import read_times, to_utc
 from tallymark_files.formats.tables import BadRow, Rows, Table
 from tallymark_files.mapping import Manner, Mapping, Measure
@@ -107,8 +106,8 @@ class EventReader:
             self._kept.close()
 
     def finish(self) -> list[str]:
-        """Return the filter's warnings, after the last row. Raises InvalidRequestError if it kept none."""
-        warnings = self._filter.finish()
+        """Return warnings about options, after the last row. Raises as `RowFilter.finish`."""
+        warnings = [*self._filter.finish(), *self._forms.warnings()]
         if self._kept is not None and self._kept.shifted:
             warnings.append(
                 f"events identical to an excluded row above them: {self._kept.shifted:,}. Only their "
@@ -321,8 +320,7 @@ class EventReader:
         )
         # A filter may select the rows of one unit or currency.
         kept = cells if is_kept.all() else pc.if_else(pa.array(is_kept), cells, pa.scalar(None, pa.string()))
-        if not durations.unit:
-            read.problems.update(unclear_durations(kept, unit_conflict(column, schema.code)))
+        read.problems.update(self._forms.duration_problems(column, schema.code, kept))
         read.problems.update(self._forms.other_currencies(column, kept))
         if is_unique and read.problems:
             try:

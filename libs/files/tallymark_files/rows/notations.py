@@ -14,8 +14,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tallymark_files.cells.columns import UnclearError
-from tallymark_files.cells.durations import Durations
-from tallymark_files.cells.numbers import SignSearch, currency_of
+from tallymark_files.cells.durations import Durations, unit_conflict
+from tallymark_files.cells.numbers import SignSearch, currency_of, has_durations, unclear_durations
 from tallymark_files.cells.times import OrderSearch
 from tallymark_files.formats.tables import Table
 from tallymark_files.mapping import Manner
@@ -38,6 +38,7 @@ class Forms:
         self._table = table
         self.manner = manner
         self.can_search = can_search
+        self._has_durations = False
         self._signs: dict[str, str] = {}
         self._orders: dict[str, str] = {}
         self._currencies: dict[
@@ -48,6 +49,19 @@ class Forms:
     def durations(self) -> Durations:
         """What the caller says of durations."""
         return Durations(self.manner.duration_format, self.manner.duration_unit)
+
+    def duration_problems(self, column: str, metric: str, cells: pa.Array) -> dict[int, str]:
+        """Return by place why a duration doesn't count: its unit is not said, and may not be seconds."""
+        if not self.manner.duration_unit:
+            return unclear_durations(cells, unit_conflict(column, metric))
+        self._has_durations = self._has_durations or has_durations(cells)
+        return {}
+
+    def warnings(self) -> list[str]:
+        """Return warnings about settings that had no effect, once all rows are read."""
+        if not self.manner.duration_unit or self._has_durations:
+            return []
+        return ["no value is a duration, so --duration-unit has no effect: plain numbers count as written"]
 
     def settled(self) -> Manner:
         """Return the manner with the forms that were found, where all columns have the same."""

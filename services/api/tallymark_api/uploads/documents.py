@@ -165,7 +165,7 @@ class FileLook(msgspec.Struct, frozen=True):
     sealed_lines: Annotated[list[int], Meta(description="The line numbers of the first sealed rows.")] = []
     warnings: Annotated[
         list[str],
-        Meta(description="Warnings about account names that look like other names, and about `where`."),
+        Meta(description="Warnings about account names that look like other names, and about parameters."),
     ] = []
 
 
@@ -217,7 +217,7 @@ class FileLoaded(msgspec.Struct, frozen=True):
     created: Annotated[list[str], Meta(description="Metrics that were created for the file.")] = []
     warnings: Annotated[
         list[str],
-        Meta(description="Warnings about account names that look like other names, and about `where`."),
+        Meta(description="Warnings about account names that look like other names, and about parameters."),
     ] = []
     other_loads: Annotated[
         list[str],

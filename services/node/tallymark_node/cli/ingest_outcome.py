@@ -26,11 +26,11 @@ def differing_note(differing: int) -> str:
     return f", {differing:,} of them with a different value, time or property: the stored version counts"
 
 
-def warn(accounts: Collection[int | str], of_filter: Sequence[str]) -> None:
-    """Warn about names of accounts that readers take for other names, and about the filter."""
+def warn(accounts: Collection[int | str], of_options: Sequence[str]) -> None:
+    """Warn about names of accounts that readers take for other names, and about options."""
     from tallymark_files.ingestion.lookalike_names import name_warnings
 
-    for warning in [*name_warnings(accounts), *of_filter]:
+    for warning in [*name_warnings(accounts), *of_options]:
         tell(warning)
 
 

@@ -41,7 +41,7 @@ class IngestRun:
         self._client = client
         self._source = source
         self._request = request
-        self._has_warned = False  # of the accounts' names and the filter
+        self._has_warned = False  # of the accounts' names and the options
 
     async def run(self) -> int | None:
         """Plan, show, ask and load. Return the exit status."""
