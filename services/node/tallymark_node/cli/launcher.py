@@ -57,6 +57,8 @@ def run_server(
             # folder is in use.
             problem = Failure(problem.message, STATUS_REFUSED)
         raise problem from error
+    except BrokenPipeError:  # the reader of the output has gone, as after `| head`: click ends quietly
+        raise
     except (DiskError, OSError) as error:
         raise Failure(_start_problem(error, settings, role), STATUS_REFUSED) from error
     except asyncio.CancelledError:
