@@ -222,7 +222,7 @@ wheels: | $(BIN)/python ## build wheels into DIST=…: for Linux on x86-64 and A
 	export TALLYMARK_CORE=0; $(WHEEL)
 	cd $(DIST) && sha256sum tallymark-*.whl > SHA256SUMS
 
-.PHONY: image release
+.PHONY: image release try-release
 IMAGE ?= tallymark
 image: ## build the image IMAGE=…, on BASE_IMAGE=…, and save it in DIST=…
 	docker build -f deploy/compose/Dockerfile $(if $(BASE_IMAGE),--build-arg BASE_IMAGE=$(BASE_IMAGE)) -t $(IMAGE) .
@@ -232,6 +232,12 @@ image: ## build the image IMAGE=…, on BASE_IMAGE=…, and save it in DIST=…
 release: IMAGE = tallymark:$(TAG)
 release: wheels image ## attach the wheels and the image to a draft release of TAG=… on GitHub
 	gh release create $(TAG) --draft --verify-tag $(DIST)/tallymark-* $(DIST)/SHA256SUMS
+
+try-release: ## on a Mac: run the demo with the wheel of the release TAG=…
+	gh release download $(TAG) --pattern '*macosx*.whl' --dir $(DIST) --clobber
+	$(PYTHON) -m venv --clear $(DIST)/venv
+	$(DIST)/venv/bin/pip install -q "$$(echo $(DIST)/tallymark-*macosx*.whl)[local]"
+	$(DIST)/venv/bin/tallymark demo
 
 compiler: ## install the C compiler whose sanitizers watch the native core in a test
 	@.ci/install-compiler

@@ -34,5 +34,4 @@ jobs:
       - uses: actions/setup-python@v5.6.0
         with:
           python-version: "3.13"
-      - run: make demo
-      - run: make test
+      - run: make demo test

@@ -17,6 +17,4 @@ jobs:
         with:
           fetch-depth: 0 # the demo meters the history
           persist-credentials: false
-      # `make test-posix` needs a user namespace.
-      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-long MINUTES=240

@@ -25,11 +25,12 @@ jobs:
     runs-on: macos-15 # Apple silicon
     timeout-minutes: 15
     steps:
+      - uses: actions/checkout@v4.2.2
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v5.6.0
         with:
           python-version: "3.13"
-      - run: gh release download "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --pattern '*macosx*.whl'
+      - run: make try-release TAG="$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}
-      - run: pip install "$(echo tallymark-*.whl)[local]"
-      - run: tallymark demo

@@ -31,8 +31,10 @@ def test_the_page_names_existing_targets_and_folders_and_every_profile() -> None
 
 
 @pytest.mark.parametrize("name", ["ci", "long", "release"])
-def test_a_workflow_is_one_call_of_make(name: str) -> None:
-    [command] = re.findall(r"run: (.*)", (ROOT / ".github" / "workflows" / f"{name}.yml").read_text())
-    program, target, *_ = command.split()
-    assert program == "make"
-    assert target in TARGETS
+def test_each_job_of_a_workflow_is_one_call_of_make(name: str) -> None:
+    _, first, *others = (ROOT / ".github" / "workflows" / f"{name}.yml").read_text().split("runs-on:")
+    for job in (first, *others):
+        [command] = re.findall(r"run: (.*)", job)
+        program, target, *_ = command.split()
+        assert program == "make"
+        assert target in TARGETS

@@ -2,6 +2,7 @@
 
 import asyncio
 import csv
+import os
 from types import SimpleNamespace
 
 import numpy as np
@@ -226,9 +227,12 @@ def test_a_load_never_replaces_the_rejects_file_of_another_load(tmp_path):
 
 def test_a_rejects_file_that_cant_be_written_is_an_error():
     """Else rows would be lost."""
-    rejects = Rejects("/dev/full", ["x"])
+    reading, writing = os.pipe()
+    rejects = Rejects(f"/dev/fd/{writing}", ["x"])
     rejects.add(BadRow(1, "r", ("7",)))
-    with pytest.raises(InvalidRequestError, match="No space left"):
+    os.close(reading)
+    os.close(writing)
+    with pytest.raises(InvalidRequestError, match="Broken pipe"):
         rejects.close()
     with pytest.raises(InvalidRequestError, match="can't write"):
         Rejects("/no/such/folder", ["x"]).add(BadRow(1, "r", ()))
