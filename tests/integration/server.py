@@ -18,6 +18,7 @@ from pathlib import Path
 
 from ready_made import ReadyMade
 
+from tallymark_framing.shields import shield
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest, StoreStatus
@@ -117,7 +118,7 @@ class Server:
         reading = asyncio.ensure_future(asyncio.to_thread(self._process.stdout.readline))
         try:
             async with asyncio.timeout(READY_SECONDS_MAX):
-                line = await asyncio.shield(reading)
+                line = await shield(reading)
         except BaseException:
             self.kill()  # this also ends the reading
             await reading

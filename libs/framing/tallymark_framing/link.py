@@ -16,6 +16,7 @@ from typing import Final, Protocol
 import msgspec
 
 from tallymark_framing.endpoint import AppendRequest, BodyPiece, FramedProtocol, joined
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import (
     ErrorCode,
     RemoteProtocolError,
@@ -229,7 +230,7 @@ class Link(FramedProtocol):
         """Wait until a request was answered, or has failed: there may be room then."""
         if self._answers is None:
             self._answers = self._loop.create_future()
-        await asyncio.shield(self._answers)
+        await shield(self._answers)
 
     def _tell_answers(self) -> None:
         if self._answers is not None:

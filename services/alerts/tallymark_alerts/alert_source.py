@@ -24,6 +24,7 @@ from tallymark_alerts.older_alerts import READ_S, Page, Pages
 from tallymark_alerts.response_pacer import Pacer
 from tallymark_alerts.stores import Stores
 from tallymark_alerts.window import Window
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, Consistency, StoreAlerts
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -206,7 +207,8 @@ class AlertSource:
         """
         if self._ends is None:
             self._ends = self.task(self._ask_ends())
-        return dict(await asyncio.shield(self._ends))
+        ends = await shield(self._ends)
+        return dict(ends)
 
     async def _ask_ends(self) -> dict[int, int]:
         async with self._asking_ends:

@@ -15,6 +15,7 @@ from tallymark_alerts.webhooks.coordinator_records import Instance, Owner, Progr
 from tallymark_alerts.webhooks.delivery import Endpoint
 from tallymark_alerts.webhooks.owners import BEHIND_S, rank, surplus
 from tallymark_alerts.webhooks.retry_schedule import Outcome, Schedule, outcome_of_status
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import WebhookCreate, WebhookRedeliver
 from tallymark_runtime.cluster.records import decode_value
@@ -497,7 +498,7 @@ class SlowAnswers:
 
         task = asyncio.get_running_loop().create_task(arrive())
         self.late.append(task)
-        return await asyncio.shield(task)
+        return await shield(task)
 
 
 def test_a_write_of_its_own_that_arrives_late_is_not_written_over() -> None:

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark_framing.shields import shield
 from tallymark_ingest.clock_watchers import ClockWatchers
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import ClockAdvance, ClockTime
@@ -54,13 +55,13 @@ class ClockAdvances:
         async with self._turn:
             if (work := self.due_work) is None:
                 raise UnavailableError("the server is starting")
-            failure = "" if self._moving is None else await asyncio.shield(self._moving)
+            failure = "" if self._moving is None else await shield(self._moving)
             if await self._coordinator.earlier_entry() is None:
                 now_ns = self._clock.now_ns()
                 offset_ns = self._clock.offset_ns + target_ns(call, now_ns) - now_ns
                 # The task has the call's context for the audit log's entry.
                 self._moving = asyncio.create_task(self._store_and_move(offset_ns, work))
-                failure = await asyncio.shield(self._moving)
+                failure = await shield(self._moving)
         if failure:
             raise UnavailableError(
                 f"the test clock is at {rfc3339(self._clock.now_ns())}, but {failure}", retriable=False

@@ -30,6 +30,7 @@ from tallymark import (
 from tallymark_api import instance
 from tallymark_api.config import ApiConfig, StripeConfig
 from tallymark_api.stripe import objects
+from tallymark_framing.shields import shield
 from tallymark_node import config, dev
 from tallymark_node.main import cli
 from tallymark_node.stand_in.account import StripeAccount
@@ -235,7 +236,7 @@ async def test_a_slow_fetch_is_not_applied_after_a_later_change(scene, monkeypat
         assert await scene.stand_in.deliver_all() == [("customer.subscription.updated", 204)]
         comparison = asyncio.create_task(scene.compare())
         with pytest.raises(TimeoutError):  # it waits for the customer's first fetch
-            await asyncio.wait_for(asyncio.shield(comparison), 0.5)
+            await asyncio.wait_for(shield(comparison), 0.5)
         goes_on.set()
         await comparison
     assert (quantities, await scene.plans("acme")) == ([2, 3], {"team": 3})

@@ -45,6 +45,7 @@ from tallymark.tracking.entries import (
 )
 from tallymark.tracking.refusals import is_refusal
 from tallymark.tracking.tracker import Tracker
+from tallymark_framing.shields import shield
 from tallymark_protocol.definitions.features import end_event, reserve_event, settlement_event
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, TallymarkError
 from tallymark_protocol.messages import TakeWithdraw, Withdrawn
@@ -270,7 +271,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         attempt = asyncio.run_coroutine_threadsafe(self._run_unqueued(errand, timeout), tracker.loop)
 
         async def wait() -> None:
-            await asyncio.shield(asyncio.wrap_future(attempt))
+            await shield(asyncio.wrap_future(attempt))
 
         return wait()
 
@@ -304,7 +305,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
             is_quiet: whether a refusal raises nothing either. The sender reports it then.
         """
         outcome = self._ready().create_future()
-        tracker.claims[payload] = partial(asyncio.shield, outcome)
+        tracker.claims[payload] = partial(shield, outcome)
         is_done = False
         try:
             await self._run_errand(errand, timeout)

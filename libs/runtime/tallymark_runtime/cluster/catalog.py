@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from tallymark_framing.identity import identity_of
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import NotFoundError, RemoteProtocolError, TallymarkError, UnavailableError
 from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment, assignment_key
 from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, Leader, Node, decode_value, node_key
@@ -84,7 +85,7 @@ class Catalog:
         """
         if self._question is None:
             self._question = share(self._ask())
-        await asyncio.shield(self._question)
+        await shield(self._question)
 
     async def renew(self) -> None:
         """Know all items that there are at this call. Where many keys of others change, this takes less time than `catch_up`.

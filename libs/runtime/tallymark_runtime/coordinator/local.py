@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
+from tallymark_framing.shields import shield
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
 from tallymark_runtime.coordinator.port import (
@@ -299,7 +300,7 @@ class MemoryCoordinator:
             self._timer.cancel()
             self._timer = None
         if self._writer is not None:
-            await asyncio.shield(self._writer)
+            await shield(self._writer)
         if self._fault is None:
             self._fault = UnavailableError(
                 "the coordinator is closed", code=ErrorCode.CLOSED, retriable=False

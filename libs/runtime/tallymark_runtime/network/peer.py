@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from tallymark_framing.addresses import open_link, split_address
 from tallymark_framing.endpoint import BodyPiece
 from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, Waiter, timed_out
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
@@ -125,7 +126,7 @@ class PeerClient(LinkOwner):
         task = self._start_connecting()
         try:
             async with asyncio.timeout(timeout_s):
-                return await asyncio.shield(task)
+                return await shield(task)
         except TimeoutError:
             raise timed_out(self.address) from None
         except asyncio.CancelledError:
@@ -286,7 +287,7 @@ class PeerClient(LinkOwner):
         for link in links:
             try:
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-                    await asyncio.shield(link.closed)
+                    await shield(link.closed)
             except TimeoutError:
                 link.abort_transport()
                 await link.closed

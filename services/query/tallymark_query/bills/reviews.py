@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentLine,
@@ -88,7 +89,7 @@ class Reviews:
                 )
                 self._running[key] = task
                 task.add_done_callback(lambda done: self._ended(key, done))
-            await asyncio.shield(self._running[key])
+            await shield(self._running[key])
             if is_last:
                 return
 

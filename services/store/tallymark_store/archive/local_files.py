@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
 
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive.archives import Archives
@@ -102,7 +103,7 @@ class LocalFiles:
             task = self._fetches[key] = asyncio.get_running_loop().create_task(self._fetch(key, cached))
             task.add_done_callback(lambda done: self._end_fetch(key, done))
         try:
-            await asyncio.shield(task)
+            await shield(task)
         except (HomeError, DiskError) as error:
             raise UnavailableError(
                 f"partition {key.partition}: the required raw events are in the archive's remote storage, which can't be "

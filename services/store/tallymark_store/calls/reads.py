@@ -11,6 +11,7 @@ import asyncio
 
 import msgspec
 
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     AlertsResult,
@@ -134,7 +135,7 @@ class ReadCalls:
         confirmation = self._confirmations.get(key)
         if confirmation is None:
             confirmation = self._confirmations[key] = share(self._commit_record(partition, generation))
-        await asyncio.shield(confirmation)
+        await shield(confirmation)
 
     async def _commit_record(self, partition: Partition, generation: int) -> None:
         """Confirm the leader's epoch by committing a record of it."""

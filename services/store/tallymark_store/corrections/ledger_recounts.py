@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_runtime.system.loops import share
@@ -60,7 +61,7 @@ class LedgerRecounts:
             unmeasured, rest, _ = self._write(partition, due)
             due = [*unmeasured, *rest]
         if due:
-            await asyncio.shield(share(self._recount(partition, due)))
+            await shield(share(self._recount(partition, due)))
 
     def _write(
         self,

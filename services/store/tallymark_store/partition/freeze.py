@@ -20,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from tallymark_framing.shields import shield
+
 if TYPE_CHECKING:
     from tallymark_store.partition.partition import Partition
 
@@ -80,10 +82,10 @@ async def to_the_end(running: Awaitable[T], on_cancel: Callable[[], None] = lamb
     """Wait for a thread's work, also after a cancellation: nothing can stop the thread."""
     task: asyncio.Future[T] = asyncio.ensure_future(running)
     try:
-        return await asyncio.shield(task)
+        return await shield(task)
     except asyncio.CancelledError:
         on_cancel()
         while not task.done():
             with contextlib.suppress(asyncio.CancelledError, Exception):
-                await asyncio.shield(task)
+                await shield(task)
         raise

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from tallymark_framing.addresses import open_link
 from tallymark_framing.link import Link, LinkOptions, LinkOwner
+from tallymark_framing.shields import shield
 from tallymark_protocol.errors import LocalProtocolError, RemoteProtocolError, TallymarkError
 from tallymark_protocol.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, FrameType, Hello
 from tallymark_runtime.disk import BytesLike
@@ -120,7 +121,7 @@ class Peers:
         while not link.closed.done() and self._address_of(node_id) == address:
             try:
                 async with asyncio.timeout(POLL_S):
-                    await asyncio.shield(link.closed)
+                    await shield(link.closed)
             except TimeoutError:
                 pass
 

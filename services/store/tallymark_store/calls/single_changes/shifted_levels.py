@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import Final
 
+from tallymark_framing.shields import shield
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError
 from tallymark_protocol.messages import StoreTotals
@@ -60,7 +61,7 @@ class ShiftedLevels:
         """Restore what is marked now. The work goes on if the caller gives up. Raises TallymarkError."""
         marks = partition.fold.bills.levels
         if marks.accounts or marks.loads:
-            await asyncio.shield(share(self._restore_marked(partition)))
+            await shield(share(self._restore_marked(partition)))
 
     async def _restore_marked(self, partition: Partition) -> None:
         async with self._turns[partition.partition]:
