@@ -3,6 +3,8 @@
 import datetime as dt
 import json
 import threading
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -203,3 +205,59 @@ def test_a_sender_with_a_live_key_is_refused(client, endpoint):
         with pytest.raises(InvalidRequestError, match="takes no live Stripe key"):
             client.senders.create("calls", secret=key, kind="stripe", url=endpoint.url)
     assert (client.senders.list(), endpoint.posts) == ([], [])
+
+
+def test_a_long_move_retries_a_sender_whose_endpoint_fails_for_a_while(tallymark_server, client, endpoint):
+    endpoint.statuses += [503] * 6
+    sender = client.senders.create("calls", url=endpoint.url)
+    client.ingest(Event("acme", "calls", 70))
+    tallymark_server.advance(days=3)
+    assert [json.loads(body)["data"]["value"] for _, body in endpoint.posts] == ["70"] * 7
+    state = client.senders.get(sender.id)
+    assert (state.checked_at.date(), state.unclear_count, state.last_error) == (dt.date(2027, 1, 4), 0, "")
+
+
+@pytest.mark.parametrize("billing_day", [None, 17])
+def test_a_threshold_soon_after_a_months_start_is_reached_on_time(tallymark_server, client, billing_day):
+    threshold = AlertThreshold(code="large", value=30)
+    client.metrics.create(
+        MetricSchema(
+            code="disk",
+            agg_type=AggType.TIME_SUM,
+            time_unit="hour",
+            period_type=PeriodType.CALENDAR,
+            thresholds=[threshold],
+        )
+    )
+    tallymark_server.advance(to="2027-01-17T20:00:00Z")
+    if billing_day:
+        client.subscribe("acme", "pro")
+    client.set_level("acme", "disk", 10)
+    tallymark_server.advance(months=2)
+    day = billing_day or 1
+    times = [one.triggered_at.strftime("%m-%d %H") for one in client.latest_alerts()]
+    assert sorted(times) == ["01-17 23", f"02-{day:02} 03", f"03-{day:02} 03"]
+
+
+def test_calls_during_a_move_succeed_and_count_once(tallymark_server, client):
+    is_over = threading.Event()
+
+    def send(number):
+        count = 0
+        while not is_over.is_set():
+            if number:
+                count += client.ingest(Event("acme", "calls", 1)).n_stored
+            else:
+                event = b'{"account": "acme", "metric": "calls", "value": 1}'
+                with urllib.request.urlopen(f"{tallymark_server.url}/v1/events", event) as response:
+                    count += json.load(response)["stored"]
+        return count
+
+    with ThreadPoolExecutor() as threads:
+        counts = threads.map(send, range(3))
+        try:
+            for _ in range(40):
+                tallymark_server.advance(hours=5)
+        finally:
+            is_over.set()
+        assert sum(counts) == client.query_realtime("acme", "calls").total > 0

@@ -170,11 +170,10 @@ export class Client {
     return isStored;
   }
 
-  async advanceClock({ months, days, hours, minutes, seconds, to, ...options } = {}) {
-    const timeoutMs = options.timeoutMs ?? this.#timeoutMs;
+  async advanceClock({ months, days, hours, minutes, seconds, to, timeoutMs = 300_000, ...options } = {}) {
     checkNumbers({ timeoutMs });
     await Promise.all([this.#queue.flush(timeoutMs), this.#tracker.waitQueued(timeoutMs)]); // these events belong to the time before the move
-    return new Date((await this.#write("/v1/clock/advance", { document: { months, days, hours, minutes, seconds, to } }, options)).now);
+    return new Date((await this.#write("/v1/clock/advance", { document: { months, days, hours, minutes, seconds, to } }, { timeoutMs, ...options })).now);
   }
 
   // Totals

@@ -157,11 +157,11 @@ class AlertsService(HandlerBase):
         await self.tail.close()
         await self._stores.close()
 
-    async def catch_up(self) -> int:
-        """Deliver alerts and report usage now, for a test clock. Return when more is due. Raises TallymarkError."""
+    async def catch_up(self, *, is_first: bool) -> int:
+        """Deliver alerts and report usage now, for a test clock. `is_first`: the clock is about to move. Return when more is due. Raises TallymarkError."""
         ends, windows = await self.source.ends(), self.source.windows
         await poll_until(lambda: all(one in windows and windows[one].end >= end for one, end in ends.items()))
-        return min(await self.webhooks.catch_up(), await self.senders.catch_up())
+        return min(await self.webhooks.catch_up(), await self.senders.catch_up(is_first=is_first))
 
     def _on_news(self, partition: int) -> None:
         self.tail.on_news(partition)

@@ -77,6 +77,11 @@ class ApiInstance:
         else:
             await self._load(self._socket)
 
+    async def catch_up(self) -> None:
+        """Wait until Stripe's events have had their effect, for a test clock. Raises UnavailableError."""
+        if self._service is not None and self._service.stripe is not None:
+            await self._service.stripe.catch_up()
+
     def _on_caller(self) -> None:
         assert self._socket is not None, "the loop watches the socket until it is handed over"
         asyncio.get_running_loop().remove_reader(self._socket)

@@ -73,7 +73,11 @@ _SECURITY: Final = header_lines(
 
 
 class ApiService:
-    """The HTTP server of an instance. `start` it, `close` it."""
+    """The HTTP server of an instance. `start` it, `close` it.
+
+    Attributes:
+        stripe: None unless Stripe is followed.
+    """
 
     def __init__(
         self,
@@ -89,7 +93,7 @@ class ApiService:
         self._guard = guard
         self._clock = clock
         self._coordinator = coordinator
-        self._stripe: StripeFollower | None = None
+        self.stripe: StripeFollower | None = None
         self._origins = Origins(config.hosts, config.origins if guard.access is not None else ())
         self._metrics = MetricCache(coordinator)
         self._connected = asyncio.Event()  # set once there is a gateway
@@ -138,9 +142,7 @@ class ApiService:
         await self._nodes.start()
         if (stripe := self._config.stripe) is not None:
             library = await asyncio.to_thread(importlib.import_module, "tallymark_api.stripe.library")
-            self._stripe = StripeFollower(
-                stripe, library.StripeReader(stripe), self._coordinator, self._clock
-            )
+            self.stripe = StripeFollower(stripe, library.StripeReader(stripe), self._coordinator, self._clock)
         clock = self._clock
         date = DateAndClockHeaders(clock) if isinstance(clock, TestClock) else DateHeader(clock.now_ns)
         self._listener = Listener(
@@ -168,8 +170,8 @@ class ApiService:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._readers.close()
-        if self._stripe is not None:
-            await self._stripe.close()
+        if self.stripe is not None:
+            await self.stripe.close()
         if self._around is not None:
             assert self._around.key_clients is not None, "`_connect` has made them"
             await self._around.key_clients.close()
@@ -220,11 +222,11 @@ class ApiService:
             RefusedRequests(),
             asyncio.Lock(),
             KeyClients(key_client),
-            self._stripe,
+            self.stripe,
             isinstance(self._clock, TestClock),
         )
-        if self._stripe is not None:
-            self._stripe.start(client)
+        if self.stripe is not None:
+            self.stripe.start(client)
         self._connected.set()
 
     async def _surroundings(self) -> ApiContext:

@@ -188,7 +188,11 @@ class GatewayCalls:
         new_client: Callable[[], AsyncClient],
     ) -> None:
         coordinator = self._audited = AuditedCoordinator(coordinator, guard.access, clock, rng)
-        self.test_clock = ClockAdvances(clock, coordinator) if isinstance(clock, TestClock) else None
+        self.test_clock = (
+            ClockAdvances(clock, coordinator, lambda: not core.pending_bytes)
+            if isinstance(clock, TestClock)
+            else None
+        )
         self._clock = clock
         self._rng = rng
         self._partition_count = config.partition_count

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from functools import partial
 from typing import Final
 
 from tallymark import AsyncClient
@@ -194,6 +195,8 @@ class GatewayServer(HandlerBase):
             for frame in frames:
                 connection.respond_error(frame.request_id, self._moving.refusal())
             return
+        if self.test_clock is not None and self.test_clock.watchers.step_ns:
+            frames = self.test_clock.watchers.hold_early(frames, partial(self.on_frames, connection))
         now = self._clock.monotonic_ns()
         ingest = self.core.ingest
         caller = connection.caller_id if connection.caller_id.kind is _KEY else None
@@ -466,6 +469,10 @@ class GatewayServer(HandlerBase):
         ahead = [known[address] for address in self._stores.addresses() if address in known]
         return max([self._clock.now_ns(), *(now + ahead_ns for ahead_ns in ahead)])
 
+    def _announced_ns(self) -> int:
+        """Return the time that clients are told. They hear of a test clock's step before it is taken."""
+        return self._now_ns() + (0 if self.test_clock is None else self.test_clock.watchers.step_ns)
+
     def _topology(self) -> Topology:
         config = self._config
         own = config.advertise or self.address
@@ -479,7 +486,7 @@ class GatewayServer(HandlerBase):
             query=merged(config.query, "query"),
             alerts=merged(config.alerts, "alerts"),
             refresh_seconds=config.topology_refresh_s,
-            now_ns=self._now_ns(),
+            now_ns=self._announced_ns(),
             dedup_window_ns=config.dedup_window_ns,
             cluster=config.lasting_id,
             has_test_clock=self.test_clock is not None,
@@ -490,7 +497,7 @@ class GatewayServer(HandlerBase):
             version=PROTOCOL_VERSION,
             node_id=self._config.node_id,
             role="ingest",
-            now_ns=self._now_ns(),
+            now_ns=self._announced_ns(),
             topology=self._topology(),
             request_events_max=limits.REQUEST_EVENTS_MAX,
             request_bytes_max=limits.REQUEST_BYTES_MAX,

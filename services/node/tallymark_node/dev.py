@@ -258,8 +258,6 @@ async def roles_running(
         stack.push_async_callback(end, gateway_task)
         if alerting is not None:
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
-            if gateway.test_clock is not None:
-                gateway.test_clock.due_work = partial(do_due_work, clock, stores, gateway, alerting)
         monitor.watch_ingest(gateway)
         counted = monitor.counted("api", fenced)
         http, http_task = await start_api(
@@ -270,6 +268,10 @@ async def roles_running(
         monitor.watch_api(http)
         grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, for_callers))
         stack.callback(monitor.stopping)
+        if gateway.test_clock is not None and alerting is not None:
+            work = partial(do_due_work, clock, stores, gateway, alerting, http)
+            if failure := await gateway.test_clock.start(work):
+                report(f"warning: the test clock has finished its last move, but {failure}")
         if place.number == 1:
             warn_if_open(keys, gateway.address, report)
         failed = (stores.failed, *coordinator_failed)

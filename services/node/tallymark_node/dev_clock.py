@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from tallymark_alerts.service import AlertsService
+from tallymark_api.instance import ApiInstance
+from tallymark_ingest.clock_advances import Stop
 from tallymark_ingest.server import GatewayServer
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import holds_store, store_folder
@@ -33,7 +35,8 @@ async def open_clock(
     if wanted and not holds_store(store_folder(Path(settings.data_dir), 1)):
         check_not_live(TestClock(machine, 0), settings.stripe_key)  # a refused start marks no folder
         now_ns = machine.now_ns()
-        await create_clock(coordinator, ClockRecord(start_ns or now_ns, (start_ns or now_ns) - now_ns))
+        offset_ns = (start_ns or now_ns) - now_ns
+        await create_clock(coordinator, ClockRecord(now_ns + offset_ns, offset_ns, offset_ns))
     record = await read_clock(coordinator)
     if record is None:
         if wanted:
@@ -54,15 +57,23 @@ async def open_clock(
 
 
 async def do_due_work(
-    clock: Clock, stores: StoreService, gateway: GatewayServer, alerts: AlertsService, is_last: bool
+    clock: Clock,
+    stores: StoreService,
+    gateway: GatewayServer,
+    alerts: AlertsService,
+    api: ApiInstance,
+    stop: Stop,
 ) -> int:
     """Do what is due in all roles, causes before effects, and return when more is due. Raises TallymarkError."""
     parts, bills = stores.node.parts, gateway.bills
     assert parts is not None, "the store has started"
     next_closing_ns = partial(bills.next_closing_ns, partial(due_work.bill_end_after, parts))
+    await api.catch_up()
     await due_work.catch_up(parts)
     await bills.review()
     # A closing on other days would find only bills that a backdated change has made: the last stop takes those.
-    if is_last or next_closing_ns() <= clock.now_ns():
+    if stop.is_last or next_closing_ns() <= clock.now_ns():
         await bills.close_due_bills()
-    return min(await due_work.catch_up(parts), await alerts.catch_up(), next_closing_ns())
+    return min(
+        await due_work.catch_up(parts), await alerts.catch_up(is_first=stop.is_first), next_closing_ns()
+    )

@@ -1,7 +1,9 @@
 """A server with a test clock: its folder, its route and its rights."""
 
 import asyncio
+import contextlib
 import sys
+import time
 
 import aiohttp
 import pytest
@@ -17,12 +19,17 @@ from tallymark import (
     MetricSchema,
     NotAllowedError,
     PeriodType,
+    Plan,
 )
+from tallymark_api import limits as api_limits
 from tallymark_ingest import clock_watchers
 from tallymark_node import dev, processes, run
 from tallymark_node.backup.keys import check_free
 from tallymark_node.config import Settings
+from tallymark_node.stand_in.account import StripeAccount
+from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 from tallymark_protocol.messages import CallOrder, ClockAdvance, ClockTime
+from tallymark_protocol.periods.instants import from_ns
 from tallymark_runtime.cluster.clock_record import TEST_CLOCK
 from tallymark_runtime.coordinator import KeyValue
 
@@ -180,3 +187,58 @@ async def test_over_http_one_route_moves_the_clock_and_a_clients_own_times_follo
             status, found = await post("/v1/clock/advance", document)
             assert (status, cause in found["detail"]) == (400, True), found
         assert await date_of(client) == "2040-02-15"
+
+
+@pytest.mark.ci
+async def test_a_move_outlasts_its_request_and_its_server_and_happens_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(api_limits, "CALL_SECONDS", 0.3)
+    do_due_work, is_stuck = dev.do_due_work, True
+
+    async def stuck_in_march(clock, *rest):
+        if is_stuck and from_ns(clock.now_ns()).month == 3:
+            await asyncio.Event().wait()
+        return await do_due_work(clock, *rest)
+
+    async def advance(node):
+        async with aiohttp.ClientSession(headers={"Idempotency-Key": "once"}) as http:
+            response = await http.post(f"http://{node.api_address}/v1/clock/advance", json={"months": 8})
+            return response.status, await response.json(content_type=None)
+
+    monkeypatch.setattr(dev, "do_due_work", stuck_in_march)
+    chosen = settings(tmp_path, test_clock="2027-01-01", close_after_days=1)
+    async with dev.running(chosen) as node, AsyncClient(node.address) as client:
+        await client.metrics.create(CALLS)
+        await client.ingest(Event("acme", "calls", 1))
+        for _ in range(2):
+            status, found = await advance(node)
+            assert (status, "may still be moving" in found["detail"]) == (503, True)
+    is_stuck = False
+    monkeypatch.setattr(api_limits, "CALL_SECONDS", 25.0)
+    async with dev.running(chosen) as node, AsyncClient(node.address) as client:
+        assert (await advance(node))[1]["now"].startswith("2027-09-01")
+        closed = [(await client.bill("acme", f"2027-{month:02}")).closed_at for month in range(1, 8)]
+        assert [(one.month, one.day) for one in closed] == [(month, 2) for month in range(2, 9)]
+
+
+@pytest.mark.long
+async def test_a_subscription_at_the_stand_in_begins_at_the_test_clocks_time(tmp_path):
+    stand_in = StandIn(StripeAccount(lambda: time.time_ns() // 10**9 + stand_in.ahead_s))
+    await stand_in.start()
+    stripe = {"stripe_url": stand_in.url, "stripe_key": KEY, "stripe_webhook_secret": WEBHOOK_SECRET}
+    async with (
+        contextlib.AsyncExitStack() as stack,
+        dev.running(settings(tmp_path, test_clock="2040-01-10", **stripe)) as node,
+        AsyncClient(node.address) as client,
+        aiohttp.ClientSession(stand_in.url) as http,
+    ):
+        stack.push_async_callback(stand_in.close)
+        stand_in.webhook_url = f"http://{node.api_address}/v1/stripe/webhook"
+        await client.metrics.create(CALLS)
+        await client.features.create(Feature("api", [Draw("calls")]))
+        await client.plans.create(Plan("pro", {"api": Allowance(100)}, stripe_prices=["pro"]))
+        for month in range(1, 4):
+            async with http.post("/subscribe", data={"account": f"a{month}", "price": "pro"}) as response:
+                assert ": 204" in await response.text()
+            await client.advance_clock(months=1)
+            (subscription,) = await client.subscriptions(f"a{month}")
+            assert subscription.started_at.month == month

@@ -8,7 +8,7 @@ from typing import Final
 
 from tallymark.tracking.calls import AsyncTrackCalls
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import ClockAdvance, ClockTime
+from tallymark_protocol.messages import CallOrder, ClockAdvance, ClockTime
 from tallymark_protocol.periods.instants import from_ns, since_epoch_ns
 from tallymark_protocol.rules.clock_times import ClockInstant, clock_ns
 
@@ -47,18 +47,10 @@ class AsyncClockCalls(AsyncTrackCalls):
             InvalidRequestError: the server has no test clock, or the time lies in its past.
             UnavailableError: no response within the timeout, or some of the due work has failed. The clock may have moved.
         """
-        try:
-            duration = dt.timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
-        except (TypeError, ValueError, OverflowError) as error:
-            raise InvalidRequestError(f"days, hours, minutes and seconds must be numbers: {error}") from None
-        if type(months) is not int:
-            raise InvalidRequestError(f"months must be a whole number, not {months!r:.40}")
-        call = ClockAdvance(
-            self._next_order(),
-            _in_64_bits(months),
-            _in_64_bits(since_epoch_ns(duration)),
-            None if to is None else clock_ns(to),
-        )
+        call = advance_call(self._next_order(), months, days, hours, minutes, seconds, to)
+        return await self._advance(call, timeout)
+
+    async def _advance(self, call: ClockAdvance, timeout: float | None) -> dt.datetime:
         await self._topology(timeout)
         await self._store_tracked()
         found: ClockTime = await self._call_new(
@@ -70,6 +62,30 @@ class AsyncClockCalls(AsyncTrackCalls):
         """Wait a moment for the tracked events, which get the test clock's time when they are stored."""
         if self._tracker is not None and not self._tracker.is_failing:
             await self._tracker.wait_finished(asyncio.get_running_loop().time() + _TRACKED_S)
+
+
+def advance_call(
+    order: CallOrder,
+    months: int,
+    days: float,
+    hours: float,
+    minutes: float,
+    seconds: float,
+    to: ClockInstant | None,
+) -> ClockAdvance:
+    """Return the message for the arguments of `advance_clock`. Raises InvalidRequestError."""
+    try:
+        duration = dt.timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise InvalidRequestError(f"days, hours, minutes and seconds must be numbers: {error}") from None
+    if type(months) is not int:
+        raise InvalidRequestError(f"months must be a whole number, not {months!r:.40}")
+    return ClockAdvance(
+        order,
+        _in_64_bits(months),
+        _in_64_bits(since_epoch_ns(duration)),
+        None if to is None else clock_ns(to),
+    )
 
 
 def _in_64_bits(number: int) -> int:

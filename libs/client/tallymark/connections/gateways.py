@@ -104,7 +104,7 @@ class Gateways(LinkOwner):
         self._loop = loop
         self._rng = rng
         self._on_up = on_up  # called when chunks can be sent again
-        self._on_test_clock = on_test_clock  # awaited before and after each move of a test clock
+        self._on_test_clock = on_test_clock  # awaited before each step of a test clock
         self._links: set[Link] = set()  # all links that stand, draining ones included
         self._node_links: dict[str, Link] = {}
         self._node_locks: dict[str, asyncio.Lock] = {}
@@ -264,10 +264,9 @@ class Gateways(LinkOwner):
                 began_ns, reply = self._clock_ns(), Reply(self._loop)
                 link.request(reply, _CALL, encode(ClockWatch(seen)), timeout_s=_WATCH_SECONDS)
                 found = decode(ClockTime, (await reply.future).body)
-                self._offset_ns = found.now_ns - found.waited_ns - began_ns
                 if found.announcement != seen and self._on_test_clock is not None:
                     await self._on_test_clock()
-                seen = found.announcement
+                self._offset_ns, seen = found.now_ns - found.waited_ns - began_ns, found.announcement
 
     # ------------------------------------------------------------ calls
 

@@ -25,6 +25,7 @@ class ClockRecord(msgspec.Struct, frozen=True):
 
     start_ns: int  # its time when the data was created
     offset_ns: int  # its time minus the machine's
+    final_offset_ns: int  # at which the last move ends; more than `offset_ns` while it is under way
 
 
 def put_clock(record: ClockRecord) -> Put:

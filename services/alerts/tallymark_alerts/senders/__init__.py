@@ -31,7 +31,6 @@ from tallymark_alerts.senders.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.ports import Outlet, SenderUsage
 from tallymark_alerts.senders.records import Sender, SenderCatalog, State, state_in, state_key
 from tallymark_alerts.senders.reporter import Reporter
-from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
@@ -45,7 +44,6 @@ from tallymark_protocol.messages import (
     SenderResume,
     SenderSettle,
 )
-from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
@@ -158,7 +156,7 @@ class Senders:
         await self._senders.close()
         await self._customers.close()
 
-    async def catch_up(self) -> int:
+    async def catch_up(self, *, is_first: bool) -> int:
         """Run every sender now, on a cluster's only instance. Return when they should run again. Raises TallymarkError."""
         await self._senders.renew()
         await self._customers.renew()
@@ -169,7 +167,7 @@ class Senders:
         requested.set()
         self._changed.set()
         await poll_until(lambda: all(self._served.get(one) == self._requests for one in self._senders.found))
-        return (self._clock.now_ns() - DELAY_NS) // DAY_NS * DAY_NS + DAY_NS + DELAY_NS
+        return min([TIME_END_NS, *(one.next_stop_ns(is_first=is_first) for one in self.running.values())])
 
     async def answer(self, call: SenderCall) -> Message:
         """Answer a call about senders."""
@@ -273,6 +271,8 @@ class Senders:
                 except Exception:
                     self.run_failures += 1
                     _log.exception("a run of the sender %s failed", sender_id)
+                if reporter is not None and requests != self._served.get(sender_id, 0):
+                    await self._write_state(sender_id, item, sender, reporter, State())
                 self._served[sender_id] = requests
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(self._config.interval_s * (1 + 0.1 * self._rng.random())):
@@ -305,24 +305,31 @@ class Senders:
         written = State()
         while True:
             await asyncio.sleep(min(self._config.interval_s, _NOTE_S))
-            tally = reporter.tally
-            state = tally.state(sender_id, sender.ledger_uid, owner=self._config.node_id)
-            state = msgspec.structs.replace(
-                state,
-                last_error=reporter.trouble or state.last_error,
-                notes=reporter.notes,
-                heard_ns=reporter.heard_ns,
+            written = await self._write_state(sender_id, item, sender, reporter, written)
+
+    async def _write_state(
+        self, sender_id: str, item: KeyValue, sender: Sender, reporter: Reporter, written: State
+    ) -> State:
+        """Write how far a sender is behind, unless that is as `written` a short time ago. Return what the coordinator has."""
+        tally = reporter.tally
+        state = msgspec.structs.replace(
+            tally.state(sender_id, sender.ledger_uid, owner=self._config.node_id),
+            last_error=reporter.trouble or tally.last_error,
+            notes=reporter.notes,
+            heard_ns=reporter.heard_ns,
+        )
+        times = {"checked_ns": written.checked_ns, "heard_ns": written.heard_ns}
+        is_same = msgspec.structs.replace(state, **times) == written
+        if not tally.seen_ns or (is_same and tally.seen_ns - written.checked_ns < _SAME_S * 1e9):
+            return written
+        try:
+            await self._coordinator.txn(
+                [unchanged(item)], [Put(state_key(sender_id), msgspec.msgpack.encode(state))]
             )
-            times = {"checked_ns": written.checked_ns, "heard_ns": written.heard_ns}
-            is_same = msgspec.structs.replace(state, **times) == written
-            if not tally.seen_ns or (is_same and tally.seen_ns - written.checked_ns < _SAME_S * 1e9):
-                continue
-            change = Put(state_key(sender_id), msgspec.msgpack.encode(state))
-            try:
-                await self._coordinator.txn([unchanged(item)], [change])
-                written = state
-            except TallymarkError as error:
-                _log.info("the state of the sender %s isn't written yet: %s", sender_id, error.message)
+        except TallymarkError as error:
+            _log.info("the state of the sender %s isn't written yet: %s", sender_id, error.message)
+            return written
+        return state
 
     async def _pause(self, item: KeyValue, sender: Sender, problem: str) -> None:
         """Pause a sender that can't go on without a person."""

@@ -14,10 +14,11 @@ from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.limits import SENDER_RESEND_NS
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.clock import Clock, TestClock
 
 ATTEMPTS_MAX: Final = 5  # at a report in one run
 PATIENCE_NS: Final = 60 * 10**9  # a run ends rather than wait longer
+_TEST_PATIENCE_NS: Final = 10**9 // 2  # a test clock skips longer waits
 HOLD_NS: Final = 3_600 * 10**9  # for which a refused account isn't tried
 # For which an account isn't tried whose reports alone fail, by its failures in a row. One lost answer looks the same at first.
 FAILING_NS: Final = tuple(seconds * 10**9 for seconds in (1, 5, 30, 120, 600))
@@ -67,6 +68,7 @@ class Dispatch:
         self._identify = identify
         self._outlet = outlet
         self._clock = clock
+        self._patience_ns = _TEST_PATIENCE_NS if isinstance(clock, TestClock) else PATIENCE_NS
         self._rng = rng
         self._tally = Tally()
         self._holds: dict[int, Suspension] = {}
@@ -80,7 +82,7 @@ class Dispatch:
         self._tally = tally
         self._suspects.clear()
         is_paused = is_paused or self._ending.is_set()
-        self.is_halted = is_paused or self.pace.wait_ns(self._clock.now_ns()) > PATIENCE_NS
+        self.is_halted = is_paused or self.pace.wait_ns(self._clock.now_ns()) > self._patience_ns
 
     def end(self) -> None:
         """Send nothing more, in this run and in all others."""
@@ -131,7 +133,7 @@ class Dispatch:
             wait_ns = self.pace.wait_ns(self._clock.now_ns())
             if answer.is_busy:
                 wait_ns = max(wait_ns, BUSY_NS << number)
-            if wait_ns > PATIENCE_NS:
+            if wait_ns > self._patience_ns:
                 break
             if wait_ns:
                 with contextlib.suppress(TimeoutError):

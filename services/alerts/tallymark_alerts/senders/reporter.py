@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from tallymark_alerts.senders.clock_stops import ClockStops
 from tallymark_alerts.senders.dispatch import HOLD_NS, Dispatch, Suspension
 from tallymark_alerts.senders.due_hours import Tasks, days_of, hours_of_all, hours_of_one, tasks_of_day
 from tallymark_alerts.senders.feedback import FeedbackSources
@@ -95,6 +96,7 @@ class Reporter:
         self._usage = usage
         self._kind = KINDS[sender.kind]
         self._clock = clock
+        self._stops = ClockStops(zone)
         self._surveyor = Surveyor(sender, zone, usage)
         self._dispatch = Dispatch(self._identifier, outlet, clock, rng)
         self._feedback = self._kind.feedback(
@@ -137,6 +139,15 @@ class Reporter:
     def is_paused(self) -> bool:
         """Whether nothing is sent until a person acts."""
         return bool(self._sender.paused or self.stopped)
+
+    def next_stop_ns(self, *, is_first: bool) -> int:
+        """Return when a test clock has to stop for the next run. `is_first`: the clock is about to move."""
+        # Stripe is asked only for the billing periods that have ended in the last hours.
+        is_hourly = self._sender.is_over_time and self._sender.kind == "stripe" and bool(self.tally.names)
+        is_failing = bool(self.tally.last_error and self.tally.accounts_behind) and not self.is_paused
+        return self._stops.next_ns(
+            self._clock.now_ns(), is_first=is_first, is_hourly=is_hourly, is_failing=is_failing
+        )
 
     def end(self) -> None:
         """Send nothing more. A run in progress ends, and takes back what it has planned and not sent."""

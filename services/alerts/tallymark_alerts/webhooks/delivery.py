@@ -76,6 +76,7 @@ class Endpoint:
         self._dirty = asyncio.Event()  # wakes the loop that writes
         self._requested = asyncio.Event()  # wakes the same loop at once, for requests
         self._is_finishing = False
+        self._has_timed_out = False  # at the last attempt
         self._progress = ProgressWriter(webhook_id, owner_revision, shared, requests)
 
     # ------------------------------------------------------------ from outside
@@ -96,26 +97,28 @@ class Endpoint:
         self._room.set()
 
     async def catch_up(self, outbox: Outbox) -> int:
-        """Try all deliveries that are due, including those of unread alerts. Return when the next retry is due. Raises TallymarkError."""
+        """Try all deliveries that are due, including those of unread alerts. Return when the next retry is due.
+
+        An endpoint whose last attempt has timed out isn't waited for. Raises TallymarkError.
+        """
         shared = self._shared
 
         def next_ns() -> int:
             return TIME_END_NS if self._is_held(outbox) else outbox.next_ns() or TIME_END_NS
 
+        def is_busy() -> bool:
+            return bool(self._under_way or self._finding) or next_ns() <= shared.clock.now_ns()
+
         while True:
             room = 0 if self._is_held(outbox) else pending_max(shared.webhooks) - outbox.outstanding
-            found = 0
-            if room > 0:
-                batch = await self._next_batch(outbox, room, wait_s=0.0)
-                outbox.take(batch, shared.clock.now_ns())
-                found = len(batch.alerts)
-            is_idle = not (found or self._under_way or self._finding) and next_ns() > shared.clock.now_ns()
+            batch = await self._next_batch(outbox, room, wait_s=0.0) if room > 0 else AlertsBatch([], {})
+            outbox.take(batch, shared.clock.now_ns())
             self._wake()
-            if is_idle:
+            if self._has_timed_out:
+                return TIME_END_NS
+            if not batch.alerts and not is_busy():
                 return next_ns()
-            await poll_until(
-                lambda: not (self._under_way or self._finding) and next_ns() > shared.clock.now_ns()
-            )
+            await poll_until(lambda: self._has_timed_out or not is_busy())
 
     async def run(self) -> None:
         """Deliver until cancelled.
@@ -278,6 +281,7 @@ class Endpoint:
         shared = self._shared
         now_ns = shared.clock.now_ns()
         counters = shared.counters
+        self._has_timed_out = outcome.kind is OutcomeKind.TIMEOUT
         counters.attempts[outcome.kind] += 1
         counters.attempt_ns.observe(shared.clock.monotonic_ns() - began)
         if outcome.is_delivered and delivery.alert is not None:

@@ -7,8 +7,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from tallymark.cluster.clock import advance_call
 from tallymark_api import limits
 from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
+from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.messages import CallOrder
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
@@ -30,10 +33,19 @@ class ClockOut(msgspec.Struct, frozen=True):
 
 
 async def advance(context: ApiContext, call: Call) -> Answer:
-    """Move the clock."""
-    now = await context.client.advance_clock(
-        **msgspec.structs.asdict(call.document), timeout=limits.CALL_SECONDS
-    )
+    """Move the clock. All attempts at a request have one seed, and so move it once."""
+    order = CallOrder(int.from_bytes(call.seed[:7]) + 1) if call.seed else context.client._next_order()
+    try:
+        now = await context.client._advance(
+            advance_call(order, **msgspec.structs.asdict(call.document)), limits.CALL_SECONDS
+        )
+    except UnavailableError as error:
+        if error.code != ErrorCode.TIMEOUT:
+            raise
+        raise UnavailableError(
+            "the clock may still be moving: to wait for it, repeat the request with the same Idempotency-Key",
+            code=ErrorCode.TIMEOUT,
+        ) from error
     return Answer(200, ClockOut(rfc3339(to_ns(now))))
 
 

@@ -30,6 +30,7 @@ _log = logging.getLogger(__name__)
 
 _LEASE_TTL_S: Final = 5.0
 _POLL_S: Final = 1.0  # between two looks at whether there is an owner
+_CATCH_UP_S: Final = 0.005
 
 
 class Status(NamedTuple):
@@ -90,6 +91,11 @@ class StripeFollower:
         is_comparing = any(one.key == records.COMPARISON for one in signals)
         report = decode_value(Report, reports[0]) if reports else Report()
         return Status(report, len(signals) - is_comparing, is_comparing)
+
+    async def catch_up(self) -> None:
+        """Wait until no signal waits, or following Stripe fails. The caller bounds the time. Raises UnavailableError."""
+        while (status := await self.status()).waiting and not status.report.error:  # noqa: ASYNC110
+            await asyncio.sleep(_CATCH_UP_S)
 
     async def _stand(self, client: AsyncClient) -> None:
         with suppress(TallymarkError):  # the catalog keeps trying

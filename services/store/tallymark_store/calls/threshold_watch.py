@@ -17,7 +17,7 @@ import msgspec
 
 from tallymark_core.layouts import Counters
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.arithmetic.quotients import held_of
+from tallymark_protocol.arithmetic.quotients import Held, held_of
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import StoreTotals, TotalsResult
@@ -52,6 +52,18 @@ def is_watched(schema: MetricSchema) -> bool:
     return schema.aggregation.is_over_time and any(not threshold.retired for threshold in schema.thresholds)
 
 
+def _wait_ns(record: MetricRecord, held: Held, value: int, now_ns: int) -> int:
+    """Return how long an account's present amount takes at least to bring its total to a value."""
+    if record.schema.time_unit is None:
+        speed = held.amount - value
+        return (value * held.length_ns - held.amount_ns) // speed if speed > 0 else TIME_END_NS
+    if held.amount <= 0:
+        return TIME_END_NS
+    runs = unit_runs(record.schema.time_unit, record.zone, now_ns, now_ns + _DUE_NS_MAX)
+    unit_ns = min(length for _, length in runs)
+    return (value * held.divisor - held.dividend) * unit_ns // (held.amount * held.divisor)
+
+
 class _Known(msgspec.Struct):
     """What a leadership knows of one version of a metric in one billing period."""
 
@@ -59,6 +71,7 @@ class _Known(msgspec.Struct):
     changes: int = -1  # the fold's counter at the last look
     next_ns: int = 0
     own: dict[tuple[int, int], int] = {}  # as `written`, by account and the start of its own month
+    own_next_ns: int = TIME_END_NS  # before which no own month ends or reaches a threshold, by the last check
     apart: set[int] = set()  # the accounts whose thresholds go by their own months
 
 
@@ -94,7 +107,11 @@ class ThresholdWatch:
                         await self._check_thresholds(partition, record, period, known)
                     except TallymarkError as error:  # no room, no leadership, or damage
                         _log.info("partition %d: the threshold check is delayed: %s", number, error)
-            return min((known.next_ns for known in self._known.values()), default=TIME_END_NS)
+            now_ns = self._store.clock.now_ns()
+            ends = [end_ns for *_, (_, end_ns) in self._known if end_ns > now_ns]
+            return min(
+                [TIME_END_NS, *ends, *(min(one.next_ns, one.own_next_ns) for one in self._known.values())]
+            )
 
     def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
         """Return the metrics and billing periods to look at, the earlier period first."""
@@ -145,6 +162,7 @@ class ThresholdWatch:
         """Write the totals that have reached thresholds in the own months of accounts, each read by itself. Raises TallymarkError."""
         self._store.appends.leading(partition.partition)
         now_ns, epoch, apart = self._reads.now_ns(partition), partition.epoch, set()
+        known.own_next_ns = TIME_END_NS
         for number, account in enumerate(dict.fromkeys(partition.fold.billings.rows["account"].tolist()), 1):
             months = partition.fold.billings.months_of(account)
             if months.cell_month(min(now_ns, period[1] - 1)) is not None:
@@ -178,6 +196,9 @@ class ThresholdWatch:
             else (held.dividend, held.divisor)
         )
         total = min(dividend // divisor, TOTAL_MAX) if divisor else 0
+        if (now_ns := self._reads.now_ns(partition)) < month.end_ns:
+            wait_ns = _wait_ns(record, held, next_value(record.schema.thresholds, total), now_ns)
+            known.own_next_ns = min(known.own_next_ns, month.end_ns, now_ns + wait_ns)
         if total < next_value(record.schema.thresholds, known.own.get((account, month.start_ns), 0)):
             return
         leading = self._store.appends.leading(partition.partition)
