@@ -7,37 +7,43 @@ from __future__ import annotations
 
 from typing import Final
 
+from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.spans import DELAY_NS
-from tallymark_protocol.periods.boundaries import DAY_NS, day_of, hour_of
+from tallymark_protocol.periods.boundaries import DAY_NS, hour_of
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import ZoneTable
 
 _RETRY_NS_MIN: Final = 300 * SECOND_NS
+_IDLE_NS: Final = (
+    7 * DAY_NS
+)  # for events that arrive during a move; far less than the age at which usage expires
 
 
 class ClockStops:
     """The stops of one sender, whose hours are those of a zone."""
 
-    def __init__(self, zone: ZoneTable) -> None:
+    def __init__(self, sender: Sender, zone: ZoneTable) -> None:
+        self._sender = sender
         self._zone = zone
-        self._hourly_until_ns = 0
+        self._move_began_ns = 0
         self._failing_since_ns = 0
 
-    def next_ns(self, now_ns: int, *, is_first: bool, is_hourly: bool, is_failing: bool) -> int:
+    def next_ns(self, now_ns: int, *, is_first: bool, is_failing: bool) -> int:
         """Return the time of the next run.
 
         Args:
             now_ns: the time of the last run.
             is_first: whether the move begins now.
-            is_hourly: whether the next hour needs a run of its own.
             is_failing: whether reports wait for an endpoint that has failed.
         """
         if is_first:
-            self._hourly_until_ns = now_ns
-        past_ns = now_ns - DELAY_NS
-        hour = hour_of(past_ns, self._zone)
-        is_hourly = is_hourly or hour.start_ns <= self._hourly_until_ns
-        found_ns = (hour if is_hourly else day_of(past_ns, self._zone)).end_ns + DELAY_NS
+            self._move_began_ns = now_ns
+        is_over_time, hour = self._sender.is_over_time, hour_of(now_ns - DELAY_NS, self._zone)
+        # Stripe is asked only for the billing periods that have ended in the last hours.
+        if hour.start_ns <= self._move_began_ns or (is_over_time and self._sender.kind == "stripe"):
+            found_ns = hour.end_ns + DELAY_NS
+        else:
+            found_ns = hour.start_ns + DELAY_NS + (DAY_NS if is_over_time else _IDLE_NS)
         self._failing_since_ns = (self._failing_since_ns or now_ns) if is_failing else 0
         if is_failing:
             pause_ns = min(max((now_ns - self._failing_since_ns) // 2, _RETRY_NS_MIN), DAY_NS)

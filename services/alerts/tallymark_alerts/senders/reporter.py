@@ -96,7 +96,7 @@ class Reporter:
         self._usage = usage
         self._kind = KINDS[sender.kind]
         self._clock = clock
-        self._stops = ClockStops(zone)
+        self._stops = ClockStops(sender, zone)
         self._surveyor = Surveyor(sender, zone, usage)
         self._dispatch = Dispatch(self._identifier, outlet, clock, rng)
         self._feedback = self._kind.feedback(
@@ -142,12 +142,8 @@ class Reporter:
 
     def next_stop_ns(self, *, is_first: bool) -> int:
         """Return when a test clock has to stop for the next run. `is_first`: the clock is about to move."""
-        # Stripe is asked only for the billing periods that have ended in the last hours.
-        is_hourly = self._sender.is_over_time and self._sender.kind == "stripe" and bool(self.tally.names)
         is_failing = bool(self.tally.last_error and self.tally.accounts_behind) and not self.is_paused
-        return self._stops.next_ns(
-            self._clock.now_ns(), is_first=is_first, is_hourly=is_hourly, is_failing=is_failing
-        )
+        return self._stops.next_ns(self._clock.now_ns(), is_first=is_first, is_failing=is_failing)
 
     def end(self) -> None:
         """Send nothing more. A run in progress ends, and takes back what it has planned and not sent."""
