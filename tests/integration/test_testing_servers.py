@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from server import wait_until
 
 from tallymark import AsyncClient, Client, Event, InvalidRequestError, UnavailableError
@@ -150,3 +151,13 @@ async def test_the_server_and_its_data_end_with_a_killed_test_run(tmp_path):
     )
     assert done.stdout.startswith("tallymark-test-"), done.stderr
     assert await wait_until(lambda: not [*temporary.iterdir()])
+
+
+def test_a_test_that_moves_the_machines_time_as_well_loses_no_tracked_event():
+    with Server(start="2027-01-01") as server:
+        client, times = Client(server.address), iter([10**18])
+        options = client._async._track_options
+        client._async._track_options = replace(options, wall_ns=lambda: next(times, 2 * 10**18))
+        client.track(Event("acme", "calls", 3))
+        server.advance(days=31)
+        assert (client.close(), totals(server.client, "2027-01")) == (0, [3])

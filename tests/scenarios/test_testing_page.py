@@ -26,6 +26,8 @@ def run_in_project(folder, language, name, *command):
 
 
 def test_the_python_tests_pass_on_two_workers(tmp_path):
+    application = 'import os, tallymark\nclient = tallymark.Client(os.environ["TALLYMARK_SERVER"]).connect()'
+    (tmp_path / "myapp.py").write_text(application)
     pytest_on_two = (
         sys.executable,
         "-m",

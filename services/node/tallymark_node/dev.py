@@ -260,8 +260,16 @@ async def roles_running(
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
         monitor.watch_ingest(gateway)
         counted = monitor.counted("api", fenced)
+        # A test's first request must be as quick as the others, or a middleware's timeout changes its result.
         http, http_task = await start_api(
-            alone, counted, clock, place.api_listen, [gateway.address], for_callers, moving, waits=True
+            alone,
+            counted,
+            clock,
+            place.api_listen,
+            [gateway.address],
+            for_callers,
+            moving,
+            waits=gateway.test_clock is None,
         )
         stack.push_async_callback(http.close)
         stack.push_async_callback(end, http_task)

@@ -7,17 +7,25 @@ from __future__ import annotations
 
 import sys
 
-try:
-    import click
-except ModuleNotFoundError:  # the SDK brings the command's name along, and not what it needs
-    sys.exit(
-        "error: the tallymark command needs the server package, and only the SDK is installed: run pip "
+from tallymark_node.locale_encoding import use_utf8
+
+
+def _without_server(error: ModuleNotFoundError) -> str:
+    """Return the error for an installation of the SDK alone, which has the command and lacks its packages."""
+    return (
+        f"error: the tallymark command needs the server package, but the module {error.name} is missing: run pip "
         "install '.[server]' in Tallymark's repository"
     )
 
-from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, global_options
-from tallymark_node.cli.tree import RootCommand, assemble
-from tallymark_node.locale_encoding import use_utf8
+
+try:
+    import click
+
+    from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, global_options
+    from tallymark_node.cli.tree import RootCommand, assemble
+except ModuleNotFoundError as missing:
+    sys.exit(_without_server(missing))
+
 
 _EPILOG = """\b
 Example:
@@ -70,7 +78,10 @@ assemble(cli)
 def main() -> None:
     """Run the command line and exit with its status."""
     use_utf8()
-    cli.main(prog_name="tallymark")
+    try:
+        cli.main(prog_name="tallymark")
+    except ModuleNotFoundError as missing:  # commands import their packages late
+        sys.exit(_without_server(missing))
 
 
 if __name__ == "__main__":

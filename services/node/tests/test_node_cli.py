@@ -761,6 +761,16 @@ def test_the_command_without_the_servers_packages_says_what_is_missing():
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.ci
+def test_a_command_whose_late_import_is_missing_says_what_to_install(tmp_path):
+    code = "import sys; sys.modules['yarl'] = None; from tallymark_node.main import main; main()"
+    result = subprocess.run(
+        [sys.executable, "-c", code, "init"], cwd=tmp_path, capture_output=True, text=True
+    )
+    assert (result.returncode, result.stderr.count("\n")) == (1, 1)
+    assert "the module yarl is missing: run pip install" in result.stderr
+
+
 def test_help_shows_whole_summaries():
     """A terminal of 80 columns cuts no command's summary."""
     names = [()]

@@ -87,7 +87,7 @@ class LoopThread:
         started, self._ended = hosts.new_lock(), hosts.new_lock()
         started.acquire()
         self._ended.acquire()
-        self._error: OSError | None = None
+        self._error: Exception | None = None
         hosts.start_thread(lambda: self._run(started))
         started.acquire()
         if self._error is not None:
@@ -96,7 +96,7 @@ class LoopThread:
     def _run(self, started: threading.Lock) -> None:
         try:
             self.loop = hosts.new_loop()  # here, because gevent binds the loop's selector to its thread
-        except OSError as error:
+        except Exception as error:  # no descriptor is left, or a test forbids sockets
             self._error = error
             return
         finally:

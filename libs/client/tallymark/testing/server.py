@@ -9,7 +9,7 @@ import os
 import sys
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from tallymark.blocking.client import Client
 from tallymark.client import AsyncClient, _clients
@@ -69,6 +69,12 @@ class Server:
         self._start = "now" if start is None else rfc3339(clock_ns(start))
         self._settings = settings
         self._process: ServerProcess | None = None
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            hint = ": start it first, by `with Server() as server:`" * (name in Server.__annotations__)
+            raise AttributeError(f"the server has no {name!r}{hint}")
 
     def __enter__(self) -> Self:
         if self._process is not None:

@@ -25,6 +25,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import IngestCheck, IngestChecked
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 
 _log = logging.getLogger("tallymark")
@@ -102,7 +103,10 @@ class Batches:
 
     async def _in_time(self, entries: list[E]) -> tuple[list[E], list[Refusal], int]:
         """Return the entries that may still be sent, the refusals of the others, and when an attempt has to end."""
-        window_ns = (await self._client._topology(_ATTEMPT_S)).dedup_window_ns
+        topology = await self._client._topology(_ATTEMPT_S)
+        if topology.has_test_clock:  # it forgets ids by its own time, and a test may move the machine's, too
+            return entries, [], TIME_END_NS
+        window_ns = topology.dedup_window_ns
         oldest_ns = self._wall_ns() - int(window_ns * _BEGUN_BY)
         fresh = [one for one in entries if one.tracked_ns > oldest_ns]
         end_ns = min((one.tracked_ns for one in fresh), default=0) + int(window_ns * _ENDED_BY)
