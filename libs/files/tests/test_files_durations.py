@@ -85,3 +85,20 @@ def test_labels_that_look_like_durations_are_no_values():
     text = f"customer,day,slot,window,minutes\nkiwi,{DAY},10:30,PT1H,5\n"
     assert totals_of(text) == ({"kiwi": 5}, {})
     assert totals_of(f"customer,day,slot\nkiwi,{DAY},10:30\n") == ({"kiwi": 1}, {})
+
+
+def test_durations_with_suffixes_count():
+    """As Go and Kubernetes write them. Capitals and units out of order are no durations."""
+    seconds = {"10m30s": 630, "1h5m": 3_900, "2d3h": 183_600, "1.5h": 5_400, "250ms": 0.25, "1s500µs": 1.0005}
+    totals, refused = totals_of(file_of(*seconds, "10M", "5s1h", "h"), value="elapsed")
+    assert ([*totals.values()], len(refused)) == ([*seconds.values()], 3)
+    assert question_of(file_of(*seconds)) == ("value", ["elapsed", ""])
+
+
+def test_a_lone_m_is_minutes_only_with_a_unit_for_durations():
+    """It may be millions."""
+    text = file_of("10m", "1h5m")
+    assert question_of(text, value="elapsed")[0] == "duration_unit"
+    assert totals_of(text, value="elapsed", manner=Manner(duration_unit="minutes"))[0] == {"c0": 10, "c1": 65}
+    totals, refused = totals_of(file_of("500", "10m", column="tokens"), value="tokens")
+    assert (totals, "may be minutes or millions" in refused[3]) == ({"c0": 500}, True)

@@ -126,3 +126,32 @@ def test_children_with_usage_of_their_own_are_no_question():
     text = f"task_id,customer,day,minutes\nt1,a,{DAY},5\nt1/1,a,{DAY},3\nt2,a,{DAY},4\nt2/1,a,{DAY},1\n"
     assert totals_of(text)[0] == {"a": 13}
     assert question_of(text.replace(",3\n", ",5\n").replace(",1\n", ",4\n"))[1][0] == "task_id!=*/*"
+
+
+STEPS = "job_id,customer,day,job_minutes,step,step_minutes\n" + "".join(
+    f"{job},a,{DAY},{whole},{step},{part}\n"
+    for job, whole in (("j1", 10), ("j2", 20))
+    for step, part in (("build", whole - 3), ("test", 3))
+)
+
+
+@pytest.mark.parametrize("value", ["job_minutes", "elapsed"])
+def test_a_value_that_repeats_under_an_id_is_a_question(value):
+    """With the job in its name, or without. The steps' own values are no question."""
+    text = STEPS.replace("job_minutes", value)
+    assert question_of(text, value=value) == ("id", ["job_id", ""])
+    assert totals_of(text, value=value, id="")[0] == {"a": 60}
+    assert totals_of(text, value="step_minutes")[0] == {"a": 30}
+
+
+def test_ids_of_steps_dont_settle_a_repeated_value():
+    """Each step would still count the whole job."""
+    assert question_of(STEPS, value="job_minutes", id="step") == ("where", ["job_id=*"])
+    assert not totals_of(STEPS, value="job_minutes", id="step", where=("job_id=*",))[1]
+
+
+def test_estimated_rows_get_a_warning():
+    """Unless the filter excludes them."""
+    text = f"customer,day,cost,Estimated\na,{DAY},5,true\nb,{DAY},7,false\n"
+    assert "Estimated!=true" in look_of(text).warnings[0]
+    assert not look_of(text, where=("Estimated!=true",)).warnings

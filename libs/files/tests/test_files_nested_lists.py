@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.model import AggType, MetricSchema
 
 from .test_files_layouts import DAY, lines_of, question_of, totals_of
 
@@ -161,3 +161,48 @@ def test_lists_beside_an_event_leave_it_one_row():
     }
     assert totals_of(lines_of(*[{"customer": "a", "day": DAY, "tokens": 5, **extra}] * 2))[0] == {"a": 10}
     assert totals_of(lines_of(*[{"customer": "a", "day": DAY, **extra}] * 2))[0] == {"a": 2}
+
+
+def counter(values, **labels):
+    points = [[NOON + 60 * n, str(value)] for n, value in enumerate(values)]
+    return {"metric": {"customer": "kiwi", **labels}, "values": points}
+
+
+@pytest.mark.parametrize(
+    ("values", "labels"),
+    [([100, 150, 7], {"__name__": "calls_total"}), ([1, 1, *range(2, 12)], {})],
+    ids=["by its name", "by its values"],
+)
+def test_a_counter_is_refused_for_a_sum(values, labels):
+    """Until the caller insists. Its maximum is meaningful."""
+    text = json.dumps({"data": {"result": [counter(values, **labels)]}})
+    with pytest.raises(InvalidRequestError, match=r"export increase\(.*--where 'values\[1\]=\*'"):
+        totals_of(text, value="values[1]")
+    assert totals_of(text, where=("values[1]=*",))[0] == {"kiwi": sum(values)}
+    assert not totals_of(text, [MetricSchema(code="m", agg_type=AggType.MAX)], metric="m")[1]
+
+
+def test_a_filter_may_exclude_a_counter_but_doesnt_insist_by_choosing_it():
+    """One response may have several metrics."""
+    text = json.dumps([counter([1, 2], __name__="calls_total"), counter([4, 8], __name__="calls:increase1h")])
+    assert totals_of(text, where=("metric.__name__!=calls_total",))[0] == {"kiwi": 12}
+    with pytest.raises(InvalidRequestError, match="named as a counter"):
+        totals_of(text, where=("metric.__name__=calls_total",))
+
+
+def test_points_of_cloud_monitoring_are_rows():
+    """Its `metric` and `resource` have the same members, and are no rows. A cumulative series is refused."""
+    points = [
+        {"interval": {"endTime": f"{DAY}T0{n}:00:00Z"}, "value": {"int64Value": f"{n}"}} for n in (3, 4)
+    ]
+    one = {
+        "metric": {"type": "calls", "labels": {"code": "200"}},
+        "resource": {"type": "job", "labels": {"project_id": "kiwi"}},
+        "metricKind": "DELTA",
+        "valueType": "INT64",
+        "points": points,
+    }
+    text = json.dumps({"timeSeries": [one]})
+    assert totals_of(text) == totals_of(text, rows="timeSeries.points") == ({"kiwi": 7}, {})
+    with pytest.raises(InvalidRequestError, match="ALIGN_DELTA"):
+        totals_of(text.replace("DELTA", "CUMULATIVE"))

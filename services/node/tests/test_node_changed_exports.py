@@ -135,3 +135,29 @@ def test_a_corrected_row_that_a_program_sent_as_well_counts_once(tally, server, 
     assert "1 row of this file may duplicate events of both that an application sent" in result.stderr
     assert "one for acme at 2026-12-01 12:00 (UTC)" in result.stderr
     assert total(tally, "both") == 5 + 6 + 2 * 7
+
+
+def test_an_estimate_that_became_final_counts_once(tally, tmp_path):
+    """Rows that differ in another dimension are further usage."""
+    path = tmp_path / "usage.csv"
+    for state, region, expected in (("true", "eu", 21), ("false", "eu", 21), ("false", "us", 42)):
+        rows = [f"{row},{state},{region}" for row in DAYS[:12]]
+        path.write_text("\n".join(["customer,day,segments_count,Estimated,region", *rows, ""]))
+        result = tally("ingest", path, "--metric", "revised", "--yes")
+        assert ("with another value of estimated" in result.stderr) == ((state, region) == ("false", "eu"))
+        assert total(tally, "revised") == expected
+
+
+@pytest.mark.parametrize(("options", "repeated", "rejected"), [((), 2, 0), (("--property", "step"), 0, 2)])
+def test_the_preview_of_repeated_ids_agrees_with_the_load(tally, tmp_path, options, repeated, rejected):
+    """A job's steps are duplicates, or conflicts if the caller asks for a property in which they differ."""
+    path, metric = tmp_path / "steps.csv", f"jobs{rejected}"
+    rows = [f"j{n},1,2026-12-01,{n},{step}" for n in (1, 2) for step in ("build", "test")]
+    path.write_text("\n".join(["job_id,customer,day,job_calls,step", *rows, ""]))
+    arguments = ("ingest", path, "--metric", metric, "--id", "job_id", "--yes", "--json", *options)
+    look = json.loads(tally(*arguments, "--dry-run", status=min(rejected, 1)).stdout)
+    done = json.loads(tally(*arguments, status=min(rejected, 1)).stdout)
+    assert (
+        (look["repeated"], look["rejected"]) == (done["duplicates"], done["rejected"]) == (repeated, rejected)
+    )
+    assert total(tally, metric) == 3

@@ -1,7 +1,8 @@
-"""Parses durations: `00:12:34`, `1-02:03:05`, `1 day, 2:03:05` and `PT1H30M`.
+"""Parses durations: `00:12:34`, `1-02:03:05`, `1 day, 2:03:05`, `PT1H30M` and `1h30m`.
 
 A duration with two parts, such as `12:34`, is minutes and seconds in a job's log, and hours and minutes in a
-timesheet. No other cell shows which is meant, so the caller has to say it.
+timesheet. No other cell shows which is meant, so the caller has to say it. `10m` may be ten million, so it
+is a duration only if the caller gives a unit for durations.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ UNIT_SECONDS: Final = {"seconds": 1, "minutes": 60, "hours": 3_600, "days": 86_4
 HOURS_MINUTES: Final = "hh:mm"
 MINUTES_SECONDS: Final = "mm:ss"
 # For pyarrow: cells that may be durations.
-DURATION_CELL: Final = r"^\s*(P[0-9T]|[0-9]+ days?|([0-9]+[-.])?[0-9]+:[0-5][0-9])"
+DURATION_CELL: Final = r"^\s*(P[0-9T]|[0-9]+ days?|([0-9]+[-.])?[0-9]+:[0-5][0-9]|[0-9.]+([dhms]|[nuµμ]s))"
 
 _COUNT: Final = "[0-9]{1,9}"
 _SIXTY: Final = "[0-5][0-9]"
@@ -40,6 +41,13 @@ _CLEAR: Final = tuple(
     )
 )
 _TWO_PARTS: Final = re.compile(rf"({_COUNT}):({_SIXTY})")
+# As Go and Kubernetes write them: each unit once at most, the largest first.
+_SUFFIX_SECONDS: Final = {
+    "d": "86400", "h": "3600", "m": "60", "s": "1", "ms": "1e-3", "[uµμ]s": "1e-6", "ns": "1e-9",
+}  # fmt: skip
+_AMOUNT: Final = rf"{_COUNT}(?:\.{_COUNT})?"
+_SUFFIXED: Final = re.compile("(?=.)" + "".join(f"(?:({_AMOUNT}){suffix} ?)?" for suffix in _SUFFIX_SECONDS))
+_MINUTES_OR_MILLIONS: Final = re.compile(f"{_AMOUNT}m")
 # Words in the name of a column. Short ones are parts of other words too often: `admin`, `stage`.
 _UNIT_WORDS: Final = re.compile(
     r"(?i:hour|stunde|minute)|(?<![a-z])(mins?|hrs?|days?|tage?)(?![a-z])|(Min|Hr|Day)s?(?![a-z])"
@@ -57,8 +65,10 @@ class Durations(NamedTuple):
         """Return a duration in the unit, by default in seconds; None if the text is no duration.
 
         Raises:
-            CellError: the duration has two parts, and their meaning is not said.
+            CellError: the duration has two parts, and their meaning is not said; or it may be millions.
         """
+        if not self.unit and may_be_millions(text):
+            raise CellError(needs_unit(text, ""))
         seconds = _seconds_of(text.strip())
         if seconds is None and (parts := _TWO_PARTS.fullmatch(text.strip())):
             if not self.form:
@@ -71,12 +81,20 @@ UNSAID: Final = Durations()
 
 
 def _seconds_of(text: str) -> Decimal | None:
-    """Return the seconds of a duration that has one reading."""
+    """Return the seconds of a duration, unless it has two parts."""
     for pattern in _CLEAR:
         if match := pattern.fullmatch(text):
             parts = {unit: Decimal(part.replace(",", ".")) for unit, part in match.groupdict("0").items()}
             return sum((part * UNIT_SECONDS[unit] for unit, part in parts.items()), Decimal())
+    if match := _SUFFIXED.fullmatch(text):
+        amounts = zip(match.groups("0"), _SUFFIX_SECONDS.values(), strict=True)
+        return sum((Decimal(one) * Decimal(unit) for one, unit in amounts if one != "0"), Decimal())
     return None
+
+
+def may_be_millions(text: str) -> bool:
+    """Return whether a text such as `10m` has only a suffix that needn't mean minutes."""
+    return _MINUTES_OR_MILLIONS.fullmatch(text.strip()) is not None
 
 
 def has_two_parts(text: str) -> bool:
@@ -103,6 +121,11 @@ def unit_conflict(column: str, metric: str) -> str:
 
 def needs_unit(text: str, conflict: str) -> str:
     """Return why a duration can't be counted in seconds unasked."""
+    if may_be_millions(text):
+        return (
+            f"{text.strip()!r:.40} may be minutes or millions: write a number in digits, or say whether "
+            "durations count in seconds, minutes, hours or days (--duration-unit)"
+        )
     return (
         f"{text.strip()!r:.40} would count in seconds, but {conflict}: say whether durations count in "
         "seconds, minutes, hours or days (--duration-unit)"

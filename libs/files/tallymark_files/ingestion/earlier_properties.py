@@ -2,7 +2,7 @@
 
 An event without its own id is identified by its content, which includes its properties. If a file gained or lost a dimension's
 column, this module looks its events up in the form that the earlier file gave them. Such an event counts once and keeps its
-stored properties.
+stored properties. The same holds if a dimension such as `estimated` has another value by now.
 
 Events that only resemble stored events may be new usage. The rows of a previously loaded export match as a block: nearly all
 events between the first and the last match are stored. If fewer are stored, the case can't be decided, and the events count.
@@ -20,6 +20,7 @@ import numpy as np
 from tallymark import OTHER, AsyncClient, InvalidRequestError, NotAllowedError
 from tallymark_core.library import core
 from tallymark_files.cells.columns import Bools, Ints
+from tallymark_files.recognition.column_names import FINALITY, words_of
 from tallymark_files.rows.event_columns import EventColumns, sample_of
 from tallymark_files.rows.event_ids import KEY_WORDS, KeyNumbers, Words, ids_of
 from tallymark_files.rows.texts import property_keys
@@ -57,7 +58,10 @@ class _Said(NamedTuple):
 class _Guess:
     """Columns that an earlier file may have lacked, or had: `changes` are the properties that its events can have."""
 
-    def __init__(self, keys: tuple[str, ...], changes: Sequence[_Change]) -> None:
+    def __init__(
+        self, keys: tuple[str, ...], changes: Sequence[_Change], *, is_revision: bool = False
+    ) -> None:
+        self.is_revision = is_revision  # whether both files have the columns, with other values
         self.keys = keys
         self.changes = changes
         self.is_met = False  # whether an event of the file was stored so
@@ -104,6 +108,7 @@ class Resembling(NamedTuple):
     events: int
     account: int | str  # of the first one
     time_ns: int | None
+    is_revision: bool  # whether they are stored with other values of these dimensions
 
 
 class EarlierProperties:
@@ -207,12 +212,13 @@ class EarlierProperties:
             int(np.count_nonzero(found)),
             account.item() if isinstance(account, np.generic) else account,
             int(times[first]) if isinstance(events.times, np.ndarray) else events.times,
+            guess.is_revision,
         )
         (self.known if is_earlier else self.unsure).append(one)
         return found if is_earlier else np.zeros_like(found)
 
     async def _possible(self, metric: str) -> Any:
-        """Yield the columns that the earlier file may have lacked, and those that it may have had."""
+        """Yield the columns that the earlier file may have lacked, had, or had with other values."""
         own = [item.key for item in self._schemas[metric].filters]
         present = [key for key in own if key in self._columns]
         sizes = range(1, len(present) + 1)
@@ -221,24 +227,31 @@ class EarlierProperties:
             subsets = [keys for keys in subsets if len(keys) in (1, len(present))]
         for keys in subsets:
             yield _Guess(keys, [_Change(without=frozenset(keys))])
+        for key in present:
+            if FINALITY.intersection(words_of(key)[-1:]):
+                values = await self._stored_values(metric, (key,)) or [((key, "true"),), ((key, "false"),)]
+                changes = [_Change(frozenset({key}), pairs) for pairs in values]
+                yield _Guess((key,), changes, is_revision=True)
         lost = tuple(key for key in own if key not in self._columns)
-        if not lost:
-            return
+        if lost and (values := await self._stored_values(metric, lost)):
+            yield _Guess(lost, [_Change(more=pairs) for pairs in values])
+
+    async def _stored_values(self, metric: str, keys: tuple[str, ...]) -> list[tuple[tuple[str, str], ...]]:
+        """Return the values that stored events have in some dimensions; none if they are unknown or too many."""
         try:
-            rows = await self._client.breakdown(None, metric, ALL_TIME, group_by=list(lost))
+            rows = await self._client.breakdown(None, metric, ALL_TIME, group_by=list(keys))
         except (
             NotAllowedError,
             InvalidRequestError,
         ):  # the key may only store events, or there are too many values
-            return
+            return []
         values = [
             tuple((key, value) for key, value in row.group.items() if isinstance(value, str))
             for row in rows
             if OTHER not in row.group.values()
         ]
-        changes = [_Change(more=pairs) for pairs in values if pairs]
-        if changes and len(changes) <= _VALUES_MAX:
-            yield _Guess(lost, changes)
+        values = [pairs for pairs in values if pairs]
+        return values if len(values) <= _VALUES_MAX else []
 
     async def _stored(self, events: EventColumns, ids: Any) -> Bools:
         """Return which events are stored under some ids. These are hashes of what events say, so other content has other properties."""

@@ -56,6 +56,8 @@ METRICS: Final = (
     ("eventname",),
     ("eventtype",),
 )
+# Dimensions that say whether a row is final. A later export has the same usage with another value in them.
+FINALITY: Final = frozenset({"estimated", "provisional", "preliminary", "final", "finalized", "finalised"})
 # The columns of ids, those first that name an event and nothing else.
 IDS: Final = (
     "eventid",

@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from tallymark_files.cells.columns import Ints, UnclearError, is_missing_value
-from tallymark_files.cells.durations import has_two_parts, is_duration
+from tallymark_files.cells.durations import has_two_parts, is_duration, may_be_millions
 from tallymark_files.cells.numbers import is_measured, sign_shown
 from tallymark_files.cells.times import OrderSearch, read_times
 from tallymark_files.formats.tables import KEYS, SAMPLE_ROWS, Table
@@ -356,6 +356,8 @@ def _names_durations(column: Column) -> bool:
 
 def _has_durations(column: Column) -> bool:
     """Return whether a column has durations. `10:30` is a time of day, unless the name says otherwise."""
+    if all(map(may_be_millions, column.cells)):
+        return False
     is_named = _names_durations(column)
     count = sum(is_duration(text) and (is_named or not has_two_parts(text)) for text in column.cells)
     return count > 0 and _ONE_OF * (len(column.cells) - count) <= len(column.cells)

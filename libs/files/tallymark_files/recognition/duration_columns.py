@@ -14,6 +14,7 @@ from tallymark_files.cells.durations import (
     Durations,
     has_two_parts,
     is_duration,
+    may_be_millions,
     needs_unit,
     two_readings,
     unit_conflict,
@@ -31,7 +32,7 @@ def check_durations(
     """Check that columns of durations have one reading. Among plain numbers, a duration is refused alone.
 
     Raises:
-        UnclearError: they have two parts, or a name suggests another unit than seconds.
+        UnclearError: they have two parts or may be millions, or a name suggests another unit than seconds.
     """
     rows = table.first_rows(mapping.columns())
     if not len(rows.lines):
@@ -50,6 +51,10 @@ def check_durations(
                 (MINUTES_SECONDS, f"{text} is {int(first)} minutes and {int(second)} seconds"),
             ]
             raise UnclearError(f"{measure.value}: {two_readings(text)}", "duration_format", choices)
-        if texts and not said.unit and (conflict := unit_conflict(measure.value, measure.metric)):
+        conflict = unit_conflict(measure.value, measure.metric)
+        unclear = [*filter(may_be_millions, texts)] or (texts if conflict else [])
+        if unclear and not said.unit:
             choices = [(unit, f"the metric counts {unit}") for unit in UNIT_SECONDS]
-            raise UnclearError(f"{measure.value}: {needs_unit(texts[0], conflict)}", "duration_unit", choices)
+            raise UnclearError(
+                f"{measure.value}: {needs_unit(unclear[0], conflict)}", "duration_unit", choices
+            )

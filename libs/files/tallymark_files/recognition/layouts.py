@@ -14,6 +14,7 @@ import msgspec
 from tallymark_files.cells.columns import UnclearError
 from tallymark_files.cells.times import is_date
 from tallymark_files.formats import pivots
+from tallymark_files.formats.json_lists import lists_in
 from tallymark_files.formats.json_table import JsonTable
 from tallymark_files.formats.tables import KEYS, Table, is_data
 from tallymark_files.mapping import plain
@@ -96,7 +97,7 @@ def _arranged_json(table: JsonTable, said: Said, existing: Mapping[str, MetricSc
         return _by_keys(table, tuple(named.split(".")[:-1]), said, existing), said
     schema = existing.get(said.metric or "")
     needs_value = said.value is None and (schema is None or schema.aggregation.has_values)
-    if needs_value and outer is None:
+    if needs_value and (outer is None or _are_labels(table, outer)):
         table = with_list_of_values(table, said)
     if table.is_unfolded and not _holds_list(outer, table.list_name):
         return table, said  # alike objects in its entries are kinds of values, such as two kinds of cost
@@ -118,6 +119,13 @@ def _arranged_json(table: JsonTable, said: Said, existing: Mapping[str, MetricSc
     if is_open and _keys_are_accounts(keyed) and not has_accounts:
         return rows, msgspec.structs.replace(said, account=column_name(keyed.path))
     return rows, said
+
+
+def _are_labels(table: JsonTable, keyed: Keyed) -> bool:
+    """Return whether alike objects have no values and no lists, as a series' `metric` and `resource`."""
+    members = _members(first_columns(table), keyed).values()
+    has_values = any(_is_value(column) for found in members for column in found)
+    return not has_values and not any(_holds_list(keyed, name) for name in lists_in(table.objects))
 
 
 def _holds_list(keyed: Keyed | None, list_name: str) -> bool:

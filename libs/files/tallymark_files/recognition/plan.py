@@ -17,9 +17,10 @@ from tallymark_files.formats.tables import Table, is_within
 from tallymark_files.mapping import Condition, Manner, Mapping, Measure, find_column
 from tallymark_files.presets import preset_of
 from tallymark_files.recognition import columns
-from tallymark_files.recognition.child_rows import check_children
+from tallymark_files.recognition.child_rows import check_children, check_repeated_values
 from tallymark_files.recognition.column_names import VERSIONS, words_of
 from tallymark_files.recognition.columns import Column
+from tallymark_files.recognition.counters import check_counters
 from tallymark_files.recognition.duration_columns import check_durations
 from tallymark_files.recognition.id_columns import check_repeats, has_event_ids
 from tallymark_files.recognition.named_columns import named_column, named_conditions, positions_of
@@ -103,6 +104,10 @@ def make_plan(
         _check_fits(measure, existing.get(measure.metric))
     _check_operations(mapping, existing)
     check_children(table, mapping)
+    check_counters(table, mapping, existing)
+    of_children: set[str] = set()
+    if all(existing[m.metric].aggregation.subtracts for m in mapping.measures if m.metric in existing):
+        of_children = check_repeated_values(table, mapping, counts_all=said.id == "")
     check_durations(table, mapping, forms.durations, existing)
     if table.doubt is not None and _has_other_letters(table, mapping):
         raise table.doubt
@@ -111,6 +116,11 @@ def make_plan(
     if mapping.metric is not None and not (can_search and creates):
         return FilePlan(mapping, dict(existing), [])
     keys = planner.dimensions if planner.dimensions is not None else [key for key, _ in mapping.properties]
+    if not mapping.has_all_properties:
+        keys = [key for key in keys if key not in of_children]
+    if of_children and not mapping.has_all_properties and mapping.metric is None:
+        kept = tuple(pair for pair in mapping.properties if pair[0] in keys)
+        mapping = msgspec.structs.replace(mapping, properties=kept)
     new = new_metrics(table, mapping, manner, forms, existing, keys)
     return FilePlan(mapping, {**existing, **{schema.code: schema for schema in new}}, new)
 

@@ -17,6 +17,7 @@ from tallymark_files.cells.times import read_times, to_utc
 from tallymark_files.formats.tables import BadRow, Rows, Table
 from tallymark_files.mapping import Manner, Mapping, Measure
 from tallymark_files.presets import ANY
+from tallymark_files.rows.estimates import estimate_warnings
 from tallymark_files.rows.event_columns import Batch, EventColumns, RowValues, given_ids
 from tallymark_files.rows.event_ids import EventIds, KeptEvents, Words, are_first, joined, text_keys
 from tallymark_files.rows.notations import Forms
@@ -108,6 +109,7 @@ class EventReader:
     def finish(self) -> list[str]:
         """Return warnings about options, after the last row. Raises as `RowFilter.finish`."""
         warnings = [*self._filter.finish(), *self._forms.warnings()]
+        warnings += estimate_warnings(self._table, self._mapping)
         if self._kept is not None and self._kept.shifted:
             warnings.append(
                 f"events identical to an excluded row above them: {self._kept.shifted:,}. Only their "
@@ -168,7 +170,7 @@ class EventReader:
                     events, known = self._kept_events(events, is_kept)
                     equal += known
                 if not self._has_ids and mapping.id is not None:
-                    is_first, conflicts = self._repeats(events, rows, accounts)
+                    is_first, conflicts = self._repeats(events, rows, accounts, properties[keys])
                     problems.update(dict.fromkeys(conflicts, self.conflict) if self.conflict else {})
                     repeated += int(np.count_nonzero(~is_first)) - (len(conflicts) if self.conflict else 0)
                     events = events.chosen(np.flatnonzero(is_first))
@@ -433,7 +435,9 @@ class EventReader:
         events = events.chosen(np.flatnonzero(is_kept[events.places]))
         return events, int(np.count_nonzero(~self._kept.are_first(events.made_ids)))
 
-    def _repeats(self, events: EventColumns, rows: Rows, accounts: Accounts) -> tuple[Bools, list[int]]:
+    def _repeats(
+        self, events: EventColumns, rows: Rows, accounts: Accounts, properties: Properties
+    ) -> tuple[Bools, list[int]]:
         """Return which events have an id that comes for the first time in the file, and the places of others that say something else."""
         assert self._mapping.id is not None, "the events have ids of their own"
         cells = rows.columns[self._mapping.id].take(pa.array(events.places))
@@ -447,7 +451,9 @@ class EventReader:
             for column in (events.values, events.times)
             if isinstance(column, np.ndarray | list)
         ]
-        says_new = are_first(self._whole.next([*named, *said]))
+        if events.operations is not None:
+            said.append(events.operations.astype(np.uint64))
+        says_new = are_first(self._whole.next([*named, *said, properties.words(events.places)]))
         return is_first, events.places[says_new & ~is_first].tolist()
 
     def _words_of(self, metric: str) -> list[int]:

@@ -85,6 +85,7 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
             events = sum(found.events for found in some)
             time = "" if some[0].time_ns is None else f" at {output.moment(some[0].time_ns)} (UTC)"
             how = "without" if set(keys) <= set(columns) else "with"
+            how = "with another value of" if some[0].is_revision else how
             tell(
                 f"{events:,} event{'s' * (events != 1)} of {some[0].metric}, such as one for {some[0].account}{time}, "
                 f"{'are' if events != 1 else 'is'} already stored, {how} {' and '.join(keys)}. {advice}"
