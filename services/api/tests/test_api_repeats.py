@@ -17,7 +17,7 @@ WRITING = {
     f"{route.method} {route.path}"
     for route in ROUTES + OTHER_ROUTES
     if route.repeated is not Repeats.HARMLESS
-}
+} - {"POST /v1/clock/advance"}  # it needs a server with a test clock: `test_node_clock.py` repeats it
 BY_IDS = {
     f"{route.method} {route.path}" for route in ROUTES + OTHER_ROUTES if route.repeated is Repeats.BY_IDS
 }
