@@ -21,11 +21,16 @@ ROWS = gzip.compress(b"customer,at,gb\n" + b"acme,2026-11-01,5\n" * 900_000)
 WIDE = json.dumps({"customer": "acme", "gb": [[]] * 4_000_000}).encode()
 
 
+def is_worker(process):
+    try:
+        return "tallymark_api.uploads.worker" in process.cmdline()
+    except psutil.NoSuchProcess:  # it has just ended
+        return False
+
+
 def readers():
     """Return the processes that read files now."""
-    programs = [
-        child for child in psutil.Process().children() if "tallymark_api.uploads.worker" in child.cmdline()
-    ]
+    programs = [child for child in psutil.Process().children() if is_worker(child)]
     return (
         [process for program in programs for process in program.children()] if CAN_FORK_WORKERS else programs
     )
