@@ -161,3 +161,23 @@ def test_a_test_that_moves_the_machines_time_as_well_loses_no_tracked_event():
         client.track(Event("acme", "calls", 3))
         server.advance(days=31)
         assert (client.close(), totals(server.client, "2027-01")) == (0, [3])
+
+
+FORKING = """
+import os, sys
+from tallymark.testing import Server, processes
+with Server():
+    pass
+processes._END_S = 0.1
+if not os.fork():
+    sys.exit()
+os.wait()
+with Server() as server:
+    print(server.client.metrics.list()[0].code)
+"""
+
+
+@pytest.mark.long
+def test_the_exit_of_a_forked_child_leaves_the_servers_process_alone():
+    done = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, timeout=60)
+    assert done.stdout == "calls\n", done.stderr

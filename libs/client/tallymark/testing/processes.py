@@ -22,7 +22,6 @@ from tallymark_protocol.errors import UnavailableError
 _COMMAND: Final = "servers-for-tests"
 _END_S: Final = 15.0
 _idle: list[ServerProcess] = []
-_inherited: list[ServerProcess] = []  # the parent's, kept so that the child of a fork doesn't finalise them
 
 
 class ServerProcess:
@@ -45,6 +44,7 @@ class ServerProcess:
         except OSError:
             self._log.close()
             raise
+        self._owner_pid = os.getpid()
         atexit.register(self.end)
 
     def ask(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -72,7 +72,9 @@ class ServerProcess:
         return found.decode(errors="replace")
 
     def end(self) -> None:
-        """End the process, which deletes its data."""
+        """End the process, which deletes its data. The child of a fork leaves the process to its parent."""
+        if os.getpid() != self._owner_pid:
+            return
         atexit.unregister(self.end)
         try:
             self._process.communicate(timeout=_END_S)
@@ -114,9 +116,4 @@ def _programs() -> list[list[str]]:
     return [own, *([path] for path in dict.fromkeys(on_path) if path)]
 
 
-def _after_fork() -> None:
-    _inherited.extend(_idle)
-    _idle.clear()
-
-
-hosts.after_fork(_after_fork)
+hosts.after_fork(_idle.clear)
