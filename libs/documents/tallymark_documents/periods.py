@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import calendar
 import datetime as dt
 import re
 from typing import Annotated, Final
@@ -13,6 +12,7 @@ from msgspec import Meta
 from tallymark import InvalidRequestError, Period, local_period
 from tallymark.answers.results import PeriodLike
 from tallymark_documents.usage import Interval
+from tallymark_protocol.periods.boundaries import date_in_month
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.periods.names import PERIOD_NAMES, PeriodKind, PeriodSpec, clock_ns_of, named_period
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -88,13 +88,8 @@ def interval(period: Period) -> Interval:
 
 def month_ending_in(year: int, month: int, day: int) -> PeriodSpec:
     """Return the month from a billing day on whose last instant lies in a calendar month."""
-
-    def beginning(months: int) -> dt.date:
-        years, later = divmod(months, 12)
-        return dt.date(years, later + 1, min(day, calendar.monthrange(years, later + 1)[1]))
-
     ending = 12 * year + month - (day != 1)
-    return local_period(beginning(ending - 1), beginning(ending))
+    return local_period(date_in_month(ending - 1, day), date_in_month(ending, day))
 
 
 def _range(start: str | None, end: str | None, latest: dt.date | None) -> PeriodLike:

@@ -27,7 +27,7 @@ else:
 IS_LINUX: Final[bool] = sys.platform == "linux"
 IS_MACOS: Final[bool] = sys.platform == "darwin"
 
-# Linux's CLOCK_MONOTONIC stands still while the machine sleeps. That of macOS goes on, unlike `time.monotonic` there.
+# Linux's CLOCK_MONOTONIC stands still while the machine sleeps. On macOS that clock goes on, but `time.monotonic` doesn't.
 _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 boot_ns: Final[Callable[[], int]] = (
     time.monotonic_ns if _BOOT_CLOCK is None else partial(time.clock_gettime_ns, _BOOT_CLOCK)

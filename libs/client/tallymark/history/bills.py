@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 
+from msgspec.structs import replace
+
 from tallymark.answers.bills import Bill, Closed, account_totals, bills_of, name_of
 from tallymark.answers.results import AccountTotal, PeriodLike, months_of_argument
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
@@ -13,6 +15,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import CloseRequest, ClosingResult, QueryBills
 from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.totals.bill_lines import is_empty
 from tallymark_protocol.wire.codec import decode
 
 
@@ -43,11 +46,12 @@ class AsyncBillCalls(AsyncClusterCalls):
         """
         number = await self._registered_number(account, timeout)
         asked = QueryBills(months_of_argument(period), number, group_by=_listed(group_by))
-        found = list(bills_of(await bill_page(self, asked, timeout)))
+        page = await bill_page(self, asked, timeout)
+        # A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on it.
+        filled = [one for one in page.bills if not is_empty(one)]
+        found = list(bills_of(replace(page, bills=filled or page.bills)))
         if not found:
             raise InvalidRequestError("no month of the account ends in this period")
-        # A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on it.
-        found = [one for one in found if not _is_empty(one)] or found
         if len(found) > 1:
             periods = " and ".join(
                 f"{rfc3339(one.period.start_ns)} to {rfc3339(one.period.end_ns)}" for one in found[:2]
@@ -153,7 +157,3 @@ class AsyncBillCalls(AsyncClusterCalls):
 
 def _listed(texts: Sequence[str] | str) -> list[str]:
     return [texts] if isinstance(texts, str) else list(texts)
-
-
-def _is_empty(bill: Bill) -> bool:
-    return not (bill.usage or bill.features or bill.adjustments) and all(one.is_default for one in bill.plans)

@@ -1,7 +1,8 @@
 """Warns about account names that look like other names.
 
 A name may contain a no-break space or a zero-width character, or differ from another name only in case, or in
-the form of its letters, such as their width.
+Unicode normalisation, as full-width letters do.
+
 Such names are loaded unchanged. Event ids are derived from the account name, and programs send names unchanged, so normalising a
 name would make an already loaded file count twice.
 """

@@ -134,6 +134,12 @@ def _month_day(month_index: int, cycle_day: int) -> int:
     return _date_day(year, month, _cycle_start(year, month, cycle_day))
 
 
+def date_in_month(months: int, day: int) -> dt.date:
+    """Return a day of the month `year * 12 + month - 1`; in a shorter month, its last day."""
+    year, month = divmod(months, 12)
+    return dt.date(year, month + 1, min(day, calendar.monthrange(year, month + 1)[1]))
+
+
 def _cycle_start(year: int, month: int, cycle_day: int) -> int:
     """Return the day of a month on which its cycle begins: the cycle day, or the last day of a shorter month."""
     if cycle_day <= BILLING_CYCLE_DAY_MAX:
@@ -255,8 +261,8 @@ def window_of(anchor_ns: int, every: Every, time_ns: int, zone: ZoneTable) -> Pe
             return anchor_ns
         begins = day + number
         if every != "day":
-            year, month = divmod(first_month + number * (12 if every == "year" else 1), 12)
-            begins = _date_day(year, month + 1, min(first.day, calendar.monthrange(year, month + 1)[1]))
+            months = first_month + number * (12 if every == "year" else 1)
+            begins = date_in_month(months, first.day).toordinal() - _EPOCH_ORDINAL
         return _shown_from_s(begins * DAY_S + clock_s, zone) * SECOND_NS + rest_ns
 
     seconds = time_ns // SECOND_NS

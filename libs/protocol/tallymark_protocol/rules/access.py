@@ -358,7 +358,7 @@ def check(grants: Grants, call: Call) -> None:
     Raises:
         NotAllowedError: the message says which right, account or metric is missing.
     """
-    if grants is EVERYTHING or isinstance(call, GetTopology | ClockWatch):
+    if grants is EVERYTHING or isinstance(call, (GetTopology, ClockWatch)):
         return
     needed = _RIGHTS.get(type(call))
     if needed is None:

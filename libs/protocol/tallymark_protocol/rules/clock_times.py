@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import calendar
 import datetime as dt
 import re
 from typing import Final
@@ -10,7 +9,7 @@ from typing import Final
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ClockAdvance
-from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.boundaries import DAY_NS, date_in_month
 from tallymark_protocol.periods.instants import from_ns, instant_of_argument, rfc3339, to_ns
 
 ClockInstant = dt.date | str | int
@@ -60,6 +59,5 @@ def target_ns(call: ClockAdvance, now_ns: int) -> int:
 def _months_later(time_ns: int, months: int) -> int:
     """Return the same day and time some months later in UTC; in a shorter month, its last day."""
     today = from_ns(time_ns).date()
-    year, month = divmod(today.year * 12 + today.month - 1 + months, 12)
-    later = dt.date(year, month + 1, min(today.day, calendar.monthrange(year, month + 1)[1]))
+    later = date_in_month(today.year * 12 + today.month - 1 + months, today.day)
     return time_ns + (later - today).days * DAY_NS
