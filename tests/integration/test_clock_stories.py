@@ -239,6 +239,7 @@ def test_a_threshold_soon_after_a_months_start_is_reached_on_time(tallymark_serv
     assert sorted(times) == ["01-17 23", f"02-{day:02} 03", f"03-{day:02} 03"]
 
 
+@pytest.mark.long
 def test_calls_during_a_move_succeed_and_count_once(tallymark_server, client):
     is_over = threading.Event()
 

@@ -189,7 +189,7 @@ async def test_over_http_one_route_moves_the_clock_and_a_clients_own_times_follo
         assert await date_of(client) == "2040-02-15"
 
 
-@pytest.mark.ci
+@pytest.mark.long
 async def test_a_move_outlasts_its_request_and_its_server_and_happens_once(tmp_path, monkeypatch):
     monkeypatch.setattr(api_limits, "CALL_SECONDS", 0.3)
     do_due_work, is_stuck = dev.do_due_work, True
