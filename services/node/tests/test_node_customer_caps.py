@@ -16,9 +16,10 @@ from tallymark import (
 from tallymark_protocol import limits
 from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.fold import rules
-from tallymark_store.partition.ledger import cap_sources, caps, ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.partition.ledger.cap_rules import digest_shape
-from tallymark_store.partition.ledger.cap_sources import AccountCaps, Label
+from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
+from tallymark_store.ledger.caps import counter, sources
+from tallymark_store.ledger.caps.sources import AccountCaps, Label
+from tallymark_store.ledger.caps.tables import digest_shape
 from tallymark_store.replication import fitness
 
 from .test_node_caps import MEMBER, at, site
@@ -110,7 +111,7 @@ async def test_counts_without_digests_run_to_the_end_of_their_windows(
 
 
 async def test_the_rules_of_replaced_caps_are_freed(site, monkeypatch):
-    monkeypatch.setattr(caps, "_REPLACED_BYTES_MIN", 50_000)
+    monkeypatch.setattr(counter, "_REPLACED_BYTES_MIN", 50_000)
     await site.define(DAILY)
     amounts = {f"{number:0100}": 1 for number in range(100)}
     assert await site.take(70, "globex")
@@ -190,8 +191,8 @@ async def test_the_alerts_and_labels_of_a_customers_caps_are_limited(site, monke
 
 @pytest.mark.parametrize("is_customers", [False, True])
 def test_labels_with_the_same_digest_get_different_numbers(monkeypatch, is_customers):
-    digest = cap_sources.hashlib.blake2b(digest_size=8)
-    monkeypatch.setattr(cap_sources.hashlib, "blake2b", lambda *_, **__: digest)
+    digest = sources.hashlib.blake2b(digest_size=8)
+    monkeypatch.setattr(sources.hashlib, "blake2b", lambda *_, **__: digest)
     own = AccountCaps()
     labels = [Label(offset, 7, "member", value) for offset, value in enumerate(["ann", "bob", "ann"])]
     numbers = [own.add_label(one, is_customers=is_customers, is_exact=True) for one in labels]

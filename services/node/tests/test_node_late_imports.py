@@ -10,9 +10,9 @@ from tallymark import Allowance, Draw, Event, Feature, Plan
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.partition.ledger import Ledger
-from tallymark_store.partition.ledger.terms import AccountTerms
-from tallymark_store.partition.ledger.usage_rows import FREE, UsageRow, usage_rows
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.account_grants import AccountGrants
+from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
 
 from .test_node_caps import at, site
 from .test_node_long_histories import counted
@@ -35,7 +35,7 @@ def with_event(rows, ledger, event, append_ns):
     time_ns, rows = to_ns(event.timestamp), [*rows]
     found = [n for n, row in enumerate(rows) if row.start_ns <= time_ns < row.end_ns]
     if not found:
-        terms = AccountTerms(ledger, event.account_id, 0)
+        terms = AccountGrants(ledger, event.account_id, 0)
         interval = terms.interval_at(time_ns, terms.month_at(time_ns))
         start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
         found = [n for n, row in enumerate(rows) if start_ns <= row.start_ns < row.end_ns <= end_ns]

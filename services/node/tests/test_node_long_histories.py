@@ -11,8 +11,8 @@ from tallymark_store.calls.bills.layouts import Layouts
 from tallymark_store.corrections import ledger_recounts
 from tallymark_store.corrections.event_reader import Reader
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.partition.ledger import usage_rows
-from tallymark_store.partition.ledger.windows import GrantWindows
+from tallymark_store.ledger import usage_rows
+from tallymark_store.ledger.windows import GrantWindows
 
 from .test_node_caps import at, site
 

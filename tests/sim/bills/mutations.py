@@ -13,9 +13,9 @@ from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import fold
 from tallymark_store.fold.bills import Bills
-from tallymark_store.partition.ledger.plan_grants import PlanGrant
-from tallymark_store.partition.ledger.terms import AccountTerms
-from tallymark_store.partition.subscription_changes import Schedule
+from tallymark_store.ledger.account_grants import AccountGrants
+from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.subscription_changes import Schedule
 
 from ..mutation import Mutation, Patch
 from .simulation import Options
@@ -112,7 +112,7 @@ ALL = [
     Mutation("drop_rollover_on_a_change", "BILL-", _SMALL, _drop_rollover_on_a_change),
     Mutation("migrate_with_each_change", "BILL-", _SMALL, _migrate_with_each_change),
     Mutation(
-        "forget_the_months_usage", "BILL-", _SMALL, lambda: [(AccountTerms, "_replaced_use", lambda *_: 0)]
+        "forget_the_months_usage", "BILL-", _SMALL, lambda: [(AccountGrants, "_replaced_use", lambda *_: 0)]
     ),
     Mutation("downgrade_at_once", "BILL-", _SMALL, lambda: [(Schedule, "_is_downgrade", lambda *_: False)]),
 ]

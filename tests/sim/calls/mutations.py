@@ -17,10 +17,10 @@ from tallymark_ingest import gateway, load_versions
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import ledger_keeper
+from tallymark_store.ledger import Ledger, state, usage_rows
+from tallymark_store.ledger.postings import Postings
+from tallymark_store.ledger.tables import Tables
 from tallymark_store.partition.judged_state import JudgedState
-from tallymark_store.partition.ledger import Ledger, state, usage_rows
-from tallymark_store.partition.ledger.postings import Postings
-from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.partition import Partition
 
 from ..mutation import Mutation, Patch

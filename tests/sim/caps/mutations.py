@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.partition.ledger import Ledger, checkpoint_parts
-from tallymark_store.partition.ledger.cap_counts import TENTATIVE, Counts
-from tallymark_store.partition.ledger.caps import Caps
+from tallymark_store.ledger import Ledger, checkpoint_parts
+from tallymark_store.ledger.caps.counter import Caps
+from tallymark_store.ledger.caps.counts import TENTATIVE, Counts
 
 from ..mutation import Mutation, Patch
 from .simulation import Options

@@ -11,7 +11,7 @@ from tallymark_store.corrections.event_reader import Reader
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import Fold
 from tallymark_store.fold.corrections import NO_OFFSETS, Corrections
-from tallymark_store.partition.ledger import Ledger
+from tallymark_store.ledger import Ledger
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 
 from ..calls.simulation import Options

@@ -24,7 +24,7 @@ from tallymark_protocol.model import Allowance, Draw, Feature
 from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.cluster.records import feature_key, metric_key
 from tallymark_runtime.coordinator import Put
-from tallymark_store.partition.ledger import Ledger
+from tallymark_store.ledger import Ledger
 
 from ..world.loop import SimulationError
 from .logbook import LIMIT_REACHED, LoggedEvent

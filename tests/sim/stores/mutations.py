@@ -22,11 +22,11 @@ from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.fold import Fold
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.unit_files import SpilledFiles
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.reservations import Reservations
+from tallymark_store.ledger.tables import Tables
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFile, WindowTimes
-from tallymark_store.partition.ledger import Ledger
-from tallymark_store.partition.ledger.reservations import Reservations
-from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas import snapshot_installer

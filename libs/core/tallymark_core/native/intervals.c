@@ -1,6 +1,6 @@
 /* The interval around an instant in which no grant, window or month of an account changes (ADR 35).
  *
- * `AccountTerms.interval_at` has the same rules for Python. The rows of most accounts' grants say all that these rules need.
+ * `AccountGrants.interval_at` has the same rules for Python. The rows of most accounts' grants say all that these rules need.
  * Python writes an outline of any other account, once for all events of a record (`outlines.py`).
  */
 #include "billings.h"

@@ -16,14 +16,14 @@ from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
-from tallymark_store.partition.dedup import IdFileError
-from tallymark_store.partition.ledger_changes import (
+from tallymark_store.ledger.records import (
     LedgerChange,
     SetBilling,
     SetCaps,
     SubscriptionChanges,
     decode_ledger_change,
 )
+from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.remembered_ids import RememberedIds
 from tallymark_store.wal import RecordKind

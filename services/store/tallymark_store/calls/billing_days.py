@@ -11,8 +11,8 @@ from tallymark_protocol.periods.zones import ZoneTable, transitions
 from tallymark_store.calls.earlier_usage import may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import BILLS
-from tallymark_store.partition.ledger_changes import SetBilling
-from tallymark_store.partition.ledger_records import billing_change
+from tallymark_store.ledger.billing_changes import billing_change
+from tallymark_store.ledger.records import SetBilling
 from tallymark_store.partition.partition import Partition
 
 zone_of: Final = functools.lru_cache(maxsize=1_024)(transitions)

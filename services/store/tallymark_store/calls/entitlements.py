@@ -65,10 +65,10 @@ from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS, PLANS
-from tallymark_store.partition.cap_changes import cap_change
-from tallymark_store.partition.ledger.balances import Balance, balances_in_force
-from tallymark_store.partition.ledger.cap_states import cap_states, full_caps
-from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
+from tallymark_store.ledger.balances import Balance, balances_in_force
+from tallymark_store.ledger.cap_changes import cap_change
+from tallymark_store.ledger.cap_states import cap_states, full_caps
+from tallymark_store.ledger.months import billed_months, months_of_account, months_with_usage
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 

@@ -33,29 +33,26 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.boundaries import DAY_NS, date_of
-from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.calls.audited_changes import AuditedChanges
+from tallymark_store.calls.backdating import check_backdated
 from tallymark_store.calls.billing_days import checked_billing, zone_of
-from tallymark_store.calls.bills.adjustments import last_closed
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS
-from tallymark_store.partition.ledger.plan_grants import Plans, features_of
-from tallymark_store.partition.ledger.subscriptions import phases_from
-from tallymark_store.partition.ledger_changes import SetBilling, SubscriptionChanges, TimelineChange
-from tallymark_store.partition.ledger_records import next_microsecond
+from tallymark_store.ledger.billing_changes import next_microsecond
+from tallymark_store.ledger.records import SetBilling, SubscriptionChanges, TimelineChange
+from tallymark_store.ledger.subscription_changes import Schedule, plans_with
+from tallymark_store.ledger.subscriptions import phases_from
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.subscription_changes import Schedule, plans_with
 from tallymark_store.partition.subscription_states import (
     default_subscription,
     subscription_in,
     subscriptions_of,
 )
-from tallymark_store.partition.takes import raw_events_ns
 
 _MIGRATED_A_TURN: Final = 25  # accounts: a few milliseconds of the loop's time, as are the next two
 _LISTED_A_TURN: Final = 500
@@ -230,7 +227,7 @@ class SubscriptionCalls:
             changes = schedule.withdraw(call.plan)
         for change in changes:
             if change.from_ns <= now_ns:
-                _check_backdated(partition, change, plans, now_ns)
+                check_backdated(partition, change, plans, now_ns)
         self._write(partition, record, changes, billing, now_ns, entry)
         return bool(changes)
 
@@ -328,29 +325,3 @@ class SubscriptionCalls:
         return MigrationResult(
             step.version, dict(at_once), dict(scheduled), cursor if cursor < size else -1, size
         )
-
-
-def _check_backdated(partition: Partition, change: TimelineChange, plans: Plans, now_ns: int) -> None:
-    """Refuse a change in the past that a closed bill or dropped raw events rule out. Raises InvalidRequestError."""
-    ledger, account = partition.judged.ledger, change.account
-    closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
-    if closed is not None and change.from_ns < closed.end_ns:
-        raise InvalidRequestError(
-            f"the account's bills are closed until {rfc3339(closed.end_ns)}: a subscription can't change earlier. "
-            "Closing a month covers every account, also one that had no usage then"
-        )
-    phases = [
-        *change.phases,
-        *phases_from(ledger.subscriptions.of(account).get(change.group, ()), change.from_ns),
-    ]
-    ledger.learn(partition.judged.schemas)
-    for uid in sorted({uid for phase in phases for uid in features_of(phase, plans)}):
-        if (place := ledger.place_of(uid)) not in ledger.versions.beginnings:
-            continue
-        kept_ns = raw_events_ns(ledger, partition.judged.schemas, place, now_ns)
-        starts = [change.from_ns, *(phase.start_ns for phase in change.phases)]
-        if any(one < kept_ns and ledger.needs_raw_events(account, place, one) for one in starts):
-            raise InvalidRequestError(
-                f"the raw events of the feature {ledger.features[place].feature.code!r} are kept from {rfc3339(kept_ns)} on: "
-                "a subscription can't change earlier"
-            )

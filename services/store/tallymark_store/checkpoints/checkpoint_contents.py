@@ -12,7 +12,7 @@ import msgspec
 
 from tallymark_store.checkpoints import checkpoint, container
 from tallymark_store.checkpoints.checkpoint import Manifest
-from tallymark_store.partition.ledger import ledger_parts
+from tallymark_store.ledger import ledger_parts
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.ports import Membership
 

@@ -12,10 +12,10 @@ from tallymark_store.checkpoints.id_budget import resident_from
 from tallymark_store.checkpoints.id_files import id_counts, open_ids, read_ids
 from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells
 from tallymark_store.fold.snapshots import restore_fold
+from tallymark_store.ledger import restored_ledger
 from tallymark_store.partition.account_names import AccountNames
 from tallymark_store.partition.dedup import WindowTimes
 from tallymark_store.partition.dedup.producer_windows import ENTRY_DTYPE as WINDOW_DTYPE
-from tallymark_store.partition.ledger import restored_ledger
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 

@@ -8,8 +8,8 @@ from tallymark_protocol.definitions.features import decode_feature
 from tallymark_protocol.definitions.metrics import shared_record
 from tallymark_runtime.recovery.logged import Logged
 from tallymark_store.checkpoints.recovery import Recovered
+from tallymark_store.ledger.records import SubscriptionChanges, decode_ledger_change
 from tallymark_store.partition.account_names import decode_names
-from tallymark_store.partition.ledger_changes import SubscriptionChanges, decode_ledger_change
 from tallymark_store.wal import DamagedError, RecordKind
 
 

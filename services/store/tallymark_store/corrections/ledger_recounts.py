@@ -15,7 +15,7 @@ from tallymark_runtime.system.loops import share
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
-from tallymark_store.partition.ledger.usage_rows import UsageRow
+from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)

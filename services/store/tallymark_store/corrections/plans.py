@@ -32,8 +32,8 @@ from tallymark_store.fold.corrections import (
     without,
 )
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.partition.ledger import Ledger
-from tallymark_store.partition.ledger.given_back import cost_at
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.given_back import cost_at
 
 
 class Change(msgspec.Struct):

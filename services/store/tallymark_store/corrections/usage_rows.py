@@ -23,10 +23,10 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.corrections.plans import Counting, standing_of
 from tallymark_store.corrections.work import Tools
-from tallymark_store.partition.ledger.tables import number_of
-from tallymark_store.partition.ledger.terms import AccountTerms
-from tallymark_store.partition.ledger.usage_rows import UsageRow
-from tallymark_store.partition.ledger.versions import Usage, UsageSlot
+from tallymark_store.ledger.account_grants import AccountGrants
+from tallymark_store.ledger.tables import number_of
+from tallymark_store.ledger.usage_rows import UsageRow
+from tallymark_store.ledger.versions import Usage, UsageSlot
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.event_pages import EventsScan
@@ -151,7 +151,7 @@ class Measurement:
                 await asyncio.sleep(0)
             if self._place not in self._partition.judged.ledger.versions.beginnings:
                 return  # the feature is deleted
-            terms, first = AccountTerms(self._partition.judged.ledger, account, self._place), 0
+            terms, first = AccountGrants(self._partition.judged.ledger, account, self._place), 0
             while first < len(costs):
                 time_ns = costs[first][0]
                 end = bisect_left(costs, (terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns,), first)

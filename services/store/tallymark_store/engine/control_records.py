@@ -31,8 +31,8 @@ from tallymark_store.fold import rules
 from tallymark_store.fold.correction_steps import CorrectionChange, encode_correction
 from tallymark_store.fold.parts import switched
 from tallymark_store.fold.reached_totals import ReachedTotals, encode_reached
+from tallymark_store.ledger.records import LedgerChange, encode_ledger_change
 from tallymark_store.partition.account_names import NamesChange, encode_names
-from tallymark_store.partition.ledger_changes import LedgerChange, encode_ledger_change
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints
 from tallymark_store.replication.membership import encode_members

@@ -22,13 +22,14 @@ from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_store.ledger.postings import metric_keys
+from tallymark_store.ledger.records import DropPostings, Recount
+from tallymark_store.ledger.replay import expected_work, replay
+from tallymark_store.ledger.reviews import due_review
+from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition import judge
-from tallymark_store.partition.ledger.postings import metric_keys
-from tallymark_store.partition.ledger.replay import expected_work, replay
-from tallymark_store.partition.ledger.usage_rows import UsageRow
-from tallymark_store.partition.ledger_changes import DropPostings, Recount
-from tallymark_store.partition.ledger_records import due_review, posting_record
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.posting_records import posting_record
 from tallymark_store.partition.prepared import Bytes, Ints, Prepared
 from tallymark_store.wal import RecordKind, RecordMeta
 

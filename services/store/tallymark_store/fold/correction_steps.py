@@ -74,7 +74,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     # Joined accounts with sealed events, for which a review makes the adjustments of joined lines.
     deferred: list[int] = []
     charged: bytes = b""  # `Charged`
-    # What becomes of the grants of features that aren't recounted: see `partition.ledger.corrected_uses`.
+    # What becomes of the grants of features that aren't recounted: see `ledger.corrected_uses`.
     given_back: bytes = b""  # `Use`
     used_again: bytes = b""  # `Use`
     refunded: Charges = []  # the accounts' entries of `Corrections.refunded`

@@ -9,22 +9,22 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 2: LATEST and COUNT_UNIQUE order events by the earlier of event time and append time. A repeated event id, whether duplicate
   or conflict, extends the time for which the id is remembered. A new version of a metric includes the clock changes of its time zone.
 - Version 3: the log may contain NAMES records (`partition.account_names`).
-- Version 4: the log may contain FEATURE records (`partition.ledger`).
+- Version 4: the log may contain FEATURE records (`ledger`).
 - Version 5: SCHEMA records may have parts (`fold.parts`).
-- Version 6: voided events refund what they used of a feature (`partition.ledger.given_back`), and a one-time grant adds to the
+- Version 6: voided events refund what they used of a feature (`ledger.given_back`), and a one-time grant adds to the
   feature's default allowance.
 - Version 7: overage that a grant has retained since it ended is refunded before other grants are, and a grant ends no earlier than
   the change that ends it.
 - Version 8: a FEATURE record may have rates that depend on a dimension.
 - Version 9: a SCHEMA record may have retired thresholds, a FEATURE record may enable monthly usage and overage tracking
-  (`partition.ledger`), and the log may contain LEDGER records.
+  (`ledger`), and the log may contain LEDGER records.
 - Version 10: the log may contain CORRECTION records (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`).
 - Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records (`fold.reached_totals`), and a
   correction may give a sealed value to an event that it covers (`corrections.plans`).
-- Version 12: features with monthly tracking are recounted (`partition.ledger.versions`), the billing months of accounts have
-  cells (`fold.billings`), and accounts may subscribe to plans and have caps (`partition.ledger`).
+- Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts have
+  cells (`fold.billings`), and accounts may subscribe to plans and have caps (`ledger`).
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
-  a number, and the counts, alerts and labels of customers' caps have limits (`partition.ledger.caps`).
+  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps.counter`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log

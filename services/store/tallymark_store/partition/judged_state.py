@@ -20,6 +20,8 @@ from tallymark_store.fold import Fold, SchemaTable, rules
 from tallymark_store.fold.correction_steps import Charges, CorrectionChange, Step, decode_correction, unpacked
 from tallymark_store.fold.digests import rules_digest_of
 from tallymark_store.fold.erased import NOBODY
+from tallymark_store.ledger import Ledger, ledger_digest
+from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
 from tallymark_store.partition import judge
 from tallymark_store.partition.account_names import AccountNames, NamesChange, decode_names
 from tallymark_store.partition.dedup import (
@@ -31,8 +33,6 @@ from tallymark_store.partition.dedup import (
     ProducerWindows,
     WindowTimes,
 )
-from tallymark_store.partition.ledger import Ledger, ledger_digest
-from tallymark_store.partition.ledger_changes import LedgerChange, decode_ledger_change
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints
 from tallymark_store.partition.record_runs import Run

@@ -22,12 +22,12 @@ from tallymark_store.fold import Fold, erased_values, rules
 from tallymark_store.fold.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.reached_totals import ReachedTotals, decode_reached
+from tallymark_store.ledger.bill_marks import mark_ledger_change
+from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.freeze import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
-from tallymark_store.partition.ledger_changes import LedgerChange, decode_ledger_change
-from tallymark_store.partition.ledger_marks import mark_ledger_change
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals

@@ -16,9 +16,9 @@ from tallymark_protocol.messages import Appended
 from tallymark_store.fold.correction_steps import CorrectionChange
 from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.fold.rules import Change
+from tallymark_store.ledger.records import LedgerChange
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.dedup import CHUNK_WORDS
-from tallymark_store.partition.ledger_changes import LedgerChange
 
 Bytes = npt.NDArray[np.uint8]
 AnyBytes = Bytes | bytes

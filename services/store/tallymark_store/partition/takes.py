@@ -29,11 +29,11 @@ from tallymark_protocol.messages import Appended, CapRefusal, ChunkOutcome, Refu
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.ledger import Ledger, key_of
-from tallymark_store.partition.ledger.balances import PAST, PRESENT, Standing
-from tallymark_store.partition.ledger.caps import Caps
-from tallymark_store.partition.ledger.draws import Drawing, event_cost
-from tallymark_store.partition.ledger.windows import NOTHING
+from tallymark_store.ledger import Ledger, key_of
+from tallymark_store.ledger.balances import PAST, PRESENT, Standing
+from tallymark_store.ledger.caps.counter import Caps
+from tallymark_store.ledger.draw_tables import Drawing, event_cost
+from tallymark_store.ledger.windows import NOTHING
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusals
 

@@ -14,12 +14,12 @@ from tallymark_store.checkpoints.container import Section
 from tallymark_store.fold import Fold
 from tallymark_store.fold.correction_steps import SealedValue
 from tallymark_store.fold.corrections import Correction, Corrections
+from tallymark_store.ledger.caps.counts import kept, loaded, stored
+from tallymark_store.ledger.caps.sources import AccountCaps
+from tallymark_store.ledger.notes import Notes
+from tallymark_store.ledger.subscriptions import Subscriptions
+from tallymark_store.ledger.tables import Rows
 from tallymark_store.partition.account_names import AccountNames, Table
-from tallymark_store.partition.ledger.cap_counts import kept, loaded, stored
-from tallymark_store.partition.ledger.cap_sources import AccountCaps
-from tallymark_store.partition.ledger.notes import Notes
-from tallymark_store.partition.ledger.subscriptions import Subscriptions
-from tallymark_store.partition.ledger.tables import Rows
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.split.totals import gathered_texts

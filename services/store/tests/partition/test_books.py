@@ -37,13 +37,15 @@ from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.billings import BILLING
 from tallymark_store.fold.correction_steps import Step, encode_correction, packed
 from tallymark_store.fold.rules import BILLS
+from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
+from tallymark_store.ledger.billing_changes import billing_change
+from tallymark_store.ledger.months import months_of_account, months_with_usage
+from tallymark_store.ledger.postings import metric_keys
+from tallymark_store.ledger.records import encode_ledger_change
+from tallymark_store.ledger.reviews import due_review
+from tallymark_store.ledger.tables import number_of
 from tallymark_store.partition import judge
-from tallymark_store.partition.ledger import ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.partition.ledger.months import months_of_account, months_with_usage
-from tallymark_store.partition.ledger.postings import metric_keys
-from tallymark_store.partition.ledger.tables import number_of
-from tallymark_store.partition.ledger_changes import encode_ledger_change
-from tallymark_store.partition.ledger_records import billing_change, due_review, posting_record
+from tallymark_store.partition.posting_records import posting_record
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.wal import RecordKind
 
@@ -318,7 +320,7 @@ def test_a_record_saves_each_row_once_for_a_rollback(version):
 
 
 def test_a_long_list_of_saved_rows_gives_its_memory_back(monkeypatch):
-    monkeypatch.setattr("tallymark_store.partition.ledger.tables._LISTED_KEPT", 2_048)
+    monkeypatch.setattr("tallymark_store.ledger.tables._LISTED_KEPT", 2_048)
     run = Run(1, Allowance(10**9))
     for _ in range(2):
         run.store(*(Event(account, "tokens", 1) for account in range(5_000)))

@@ -15,11 +15,11 @@ from tallymark_protocol.periods.boundaries import cycle_of, from_ns, month_of
 from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.rules import BILLS
-from tallymark_store.partition.ledger.notes import SealedMonth
-from tallymark_store.partition.ledger.replay import replay
-from tallymark_store.partition.ledger.usage_rows import UsageRow, usage_rows
-from tallymark_store.partition.ledger_changes import Recount
-from tallymark_store.partition.ledger_records import billing_change
+from tallymark_store.ledger.billing_changes import billing_change
+from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.records import Recount
+from tallymark_store.ledger.replay import replay
+from tallymark_store.ledger.usage_rows import UsageRow, usage_rows
 
 from .. import plans_model as model
 from ..store_driver import BASE, DAY

@@ -39,9 +39,9 @@ from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, 
 from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.parts import counting
-from tallymark_store.partition.ledger.notes import SealedMonth
+from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.plan_lines import plan_lines
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.subscription_states import plan_lines
 
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
 _BILLS_A_TURN: Final = 3  # of one account
@@ -229,7 +229,7 @@ class BillsPage:
             if read.asked.by_line and read.accounts is not None:
                 bill = self._with_empty_lines(bill, layout)
             if self._has_plans:
-                plans = plan_lines(self._partition, account, Period(bill.start_ns, bill.end_ns))
+                plans = plan_lines(self._partition.judged.ledger, account, Period(bill.start_ns, bill.end_ns))
                 bill = msgspec.structs.replace(bill, plans=plans)
             if (
                 is_kept

@@ -1,0 +1,101 @@
+"""Decides how a call changes an account's billing day. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.periods.boundaries import ALL_TIME, day_of
+from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.first_billing import newest_month
+from tallymark_store.ledger.records import SetBilling
+
+_MICROSECOND: Final = 1_000
+
+
+def next_microsecond(now_ns: int) -> int:
+    """Return when a change takes effect at once: after every stored event, and at an instant that a datetime can hold."""
+    return (now_ns // _MICROSECOND + 1) * _MICROSECOND
+
+
+def billing_change(
+    ledger: Ledger,
+    account: int,
+    day: int,
+    zone: ZoneTable,
+    since_ns: int | None,
+    now_ns: int,
+    set_ns: int = -1,
+) -> SetBilling | None:
+    """Return the record that gives an account a billing day and a zone; None where the account has them already.
+
+    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on, or at once if
+    `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier.
+
+    Raises:
+        InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
+    """
+    for record in ledger.features:
+        if record.books is None and record.feature.draws and not record.deleted:
+            code = record.feature.code
+            raise InvalidRequestError(
+                f"the feature {code!r} was saved by a release without billing days: update it once, even with unchanged settings",
+                details={"features": [code]},
+            )
+    months = ledger.billings.months_of(account)
+    last, at_once_ns = (
+        months.billings[-1] if months.billings else None,
+        next_microsecond(now_ns),
+    )
+    is_same = last is not None and (last.day, last.zone) == (day, zone)
+    is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns
+    if last is None:
+        from_ns = (
+            at_once_ns
+            if since_ns is None or (is_today and _used_feature(ledger, account, since_ns))
+            else since_ns
+        )
+        if from_ns != at_once_ns:
+            _check_since(ledger, account, from_ns, now_ns)
+    elif since_ns is None or (since_ns == months.billings[0].from_ns and (is_same or not is_today)):
+        if is_same:
+            return None
+        from_ns = months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME).end_ns
+        set_ns = set_ns if set_ns < 0 else last.set_ns
+    elif not is_today:
+        raise InvalidRequestError(
+            "the account already has a billing day, so a change takes effect when its current billing month ends: "
+            "omit `since`, or give today's date to start a new month immediately"
+        )
+    elif is_same and since_ns <= last.from_ns <= at_once_ns:
+        return None
+    elif set_ns < 0:
+        raise UnavailableError(
+            "a store in the cluster can't start a new billing month yet: finish the upgrade"
+        )
+    else:
+        from_ns = at_once_ns
+    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns)
+
+
+def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
+    """Return the code of a feature that an account has used in a month that ends after an instant; "" for none."""
+    for place, record in enumerate(ledger.features):
+        first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
+        month = -1 if first < 0 else newest_month(ledger.tables, first)
+        if month >= 0 and ledger.tables.months[month]["end_ns"] > since_ns:
+            return record.feature.code
+    return ""
+
+
+def _check_since(ledger: Ledger, account: int, since_ns: int, now_ns: int) -> None:
+    if since_ns > now_ns:
+        raise InvalidRequestError(
+            "`since` is in the future: a first billing day takes effect in the past or immediately"
+        )
+    if code := _used_feature(ledger, account, since_ns):
+        raise InvalidRequestError(
+            f"the account has used the feature {code!r} in a month that `since` would move: omit `since`",
+            details={"features": [code]},
+        )

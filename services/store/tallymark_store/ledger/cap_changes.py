@@ -1,0 +1,87 @@
+"""Decides how a call changes an account's own caps. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.caps import shape_of
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import CapSet
+from tallymark_protocol.model import Cap
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.caps.sources import caps_of
+from tallymark_store.ledger.records import OwnCap, SetCaps
+
+
+def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps | None:
+    """Return the record for a call; None where the account has what the call asks for. Raises InvalidRequestError.
+
+    A cap with an end stands in front of the cap without one that has its code. A cap without an end replaces both.
+    """
+    record = ledger.features[place]
+    if record.books is None:
+        raise InvalidRequestError(
+            f"the feature {call.feature!r} has no usage to cap: no metric draws on it, or it must be updated once"
+        )
+    if 0 < call.expires_ns <= now_ns:
+        raise InvalidRequestError("the cap would have expired already")
+    old = [
+        one for one in ledger.account_caps.of(call.account_id, record.uid) if not 0 < one.expires_ns <= now_ns
+    ]
+    new = [
+        one
+        for one in old
+        if (one.by_customer, one.cap.code) != (call.by_customer, call.code)
+        or (call.expires_ns and not one.expires_ns)
+    ]
+    held, _ = caps_of(record, ledger.subscriptions, ledger.account_caps, call.account_id, now_ns)
+    others = [one for one in held if one.source != "customer"]
+    if call.cap is not None:
+        new.append(OwnCap(call.cap, call.expires_ns, call.by_customer))
+        for other in others if call.by_customer else ():
+            if shape_of(other.cap, 0) == shape_of(call.cap, 0) and _is_higher(call.cap, other.cap):
+                raise InvalidRequestError(
+                    f"a customer's cap can't be higher than the cap {other.cap.code!r}, which counts the same usage"
+                )
+    elif len(new) == len(old) and (
+        source := next((one.source for one in others if one.cap.code == call.code), None)
+    ):
+        raise InvalidRequestError(
+            f"the cap {call.code!r} is the {source}'s, so a customer can't remove it"
+            if call.by_customer
+            else f"the cap {call.code!r} is the {source}'s: to lift it for this account, set it without an amount"
+        )
+    if len({one.cap.code for one in new if one.by_customer == call.by_customer}) > limits.CAPS_MAX:
+        raise InvalidRequestError(f"an account has at most {limits.CAPS_MAX} caps of its own for a feature")
+    if call.by_customer and call.cap is not None:
+        _check_customer(ledger, call.account_id, record.uid, old, new)
+    new.sort(key=lambda one: (one.by_customer, one.cap.code, one.expires_ns))
+    return None if new == old else SetCaps(call.account_id, record.uid, new)
+
+
+def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]) -> None:
+    """Refuse a change that takes a customer's caps of all features further beyond their limits."""
+    by_feature = ledger.account_caps.by_account.get(account, {})
+    others = [one for feature, caps in by_feature.items() if feature != uid for one in caps]
+    before, after = ([one.cap for one in (*others, *own) if one.by_customer] for own in (old, new))
+    if len(msgspec.msgpack.encode(after)) > max(
+        limits.CUSTOMER_CAPS_BYTES_MAX, len(msgspec.msgpack.encode(before))
+    ):
+        raise InvalidRequestError(
+            f"a customer's caps have at most {limits.CUSTOMER_CAPS_BYTES_MAX:,} bytes in all: "
+            "remove a cap, or name fewer values"
+        )
+    if sum(bool(cap.per) for cap in after) > max(
+        limits.CUSTOMER_CAPS_PER_MAX, sum(bool(cap.per) for cap in before)
+    ):
+        raise InvalidRequestError(f"a customer has at most {limits.CUSTOMER_CAPS_PER_MAX} caps with per")
+
+
+def _is_higher(cap: Cap, other: Cap) -> bool:
+    """Return whether a cap's amount, or that for one of its named values, is above what another cap gives."""
+    pairs = [
+        (cap.amount, other.amount),
+        *((amount, other.amounts.get(value, other.amount)) for value, amount in cap.amounts.items()),
+    ]
+    return any(own is not None and most is not None and own > most for own, most in pairs)

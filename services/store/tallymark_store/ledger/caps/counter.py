@@ -1,0 +1,308 @@
+"""Counts events towards their accounts' caps, and judges takes by them (ADR 38)."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from tallymark_core.layouts import CapState, LedgerCounters
+from tallymark_core.library import core
+from tallymark_protocol import limits
+from tallymark_protocol.chunks.payload import C_EVENTS
+from tallymark_protocol.chunks.sections import property_set
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.messages import CapRefusal, CapRefusalReason
+from tallymark_store.ledger.arrays import Bytes, Ints
+from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
+from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of
+from tallymark_store.ledger.caps.tables import RULE_BYTES, CapRules, digest_shape
+from tallymark_store.ledger.given_back import Voided
+from tallymark_store.ledger.postings import CAP
+from tallymark_store.ledger.records import OwnCap, SetCaps
+from tallymark_store.ledger.subscriptions import Subscriptions
+from tallymark_store.ledger.tables import Tables
+
+_NEED_RULES, _NEED_ROOM, _REFUSED = 1, 2, 3  # as in the core, like the reasons and the request
+_REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
+_request: Final = struct.Struct("<Q7q").pack
+_NOBODY: Final = -1
+_SETS_MIN: Final = 10_000  # rules below which none is dropped
+_REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024  # of replaced caps, below which no rule is dropped
+
+
+class Caps:
+    """The caps of one ledger, which has some cap.
+
+    Args:
+        tables: of the ledger.
+        subscriptions: of its accounts.
+        own: the caps of single accounts.
+        salt: of the process's tables.
+
+    Attributes:
+        counts: of all caps.
+        places: of the features that some account may have a cap for.
+    """
+
+    def __init__(self, tables: Tables, subscriptions: Subscriptions, own: AccountCaps, salt: int) -> None:
+        self.counts = Counts(salt)
+        self.places: frozenset[int] = frozenset()
+        self._tables = tables
+        self._subscriptions = subscriptions
+        self._own = own
+        self._features: Sequence[FeatureRecord] = ()
+        self._is_exact = False
+        self._rules = CapRules(is_exact=False)
+        self._replaced_bytes = 0  # of the accounts' own caps that were replaced since the rules were dropped
+        self._assigned_ns = 0  # the latest instant for which rules were assigned
+        self._rules_max = _SETS_MIN
+
+    # ------------------------------------------------------------ which caps hold
+
+    def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, is_exact: bool) -> None:
+        """Go by other features, of which those with some uids have caps, and assign every account's rules again.
+
+        `is_exact` says whether the log's rules are those of `EXACT_CAPS` or later.
+        """
+        self._features, self._is_exact = features, is_exact
+        self.places = frozenset(
+            place for place, one in enumerate(features) if one.uid in uids and one.books and not one.deleted
+        )
+        self._forget_rules()
+        for place in sorted(self.places):
+            for account, caps in self._own.by_account.items():
+                if features[place].uid in caps:
+                    self.forget(account, [place])
+
+    def _forget_rules(self) -> None:
+        self._rules = CapRules(is_exact=self._is_exact)
+        self._assigned_ns = self._replaced_bytes = 0
+        self.counts.state[CapState.GENERATION] += 1
+        common = [
+            self._first_rule(_NOBODY, place, 0)[0] if place in self.places else -1
+            for place in range(len(self._features))
+        ]
+        self.counts.use(common=np.array(common, np.int64), **self._rules.arrays)
+
+    def forget(self, account: int, places: Iterable[int]) -> None:
+        """Have an account's rules assigned again when they are next needed."""
+        for place in places:
+            self._assign(account, place, 0, 0)
+
+    def release(self, change: SetCaps, former: list[OwnCap], place: int, offset: int, now_ns: int) -> None:
+        """Free what an account's former caps have needed: their rules, and the counts that only its customer had."""
+        replaced = [one for one in former if one not in change.caps]
+        self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
+        if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
+            self._forget_rules()
+        shapes = {digest_shape(one.cap, change.feature) for one in replaced if one.by_customer}
+        if not self._is_exact or not shapes:
+            return
+        others: list[OwnCap | HeldCap] = [*change.caps, *self.held_by(change.account, place, now_ns)]
+        if shapes := shapes - {digest_shape(one.cap, change.feature) for one in others}:
+            rows = np.flatnonzero(self.counts.rows["account"] == np.uint64(change.account))
+            own = self.counts.rows[rows]
+            self.counts.end(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
+
+    def held_by(self, account: int, place: int, now_ns: int) -> list[HeldCap]:
+        """Return the caps of a feature that hold for an account."""
+        return caps_of(self._features[place], self._subscriptions, self._own, account, now_ns)[0]
+
+    def _first_rule(self, account: int, place: int, now_ns: int) -> tuple[int, int]:
+        """Return where an account's rules begin, and until when they hold."""
+        record, known = self._features[place], len(self._rules.held)
+        held, until_ns = caps_of(record, self._subscriptions, self._own, account, now_ns)
+        first = self._rules.first_rule(record, held)
+        if len(self._rules.held) > known:
+            self.counts.use(**self._rules.arrays)
+        return first, until_ns
+
+    def _assign(self, account: int, place: int, rule: int, until_ns: int) -> None:
+        while not core.assign_caps(self.counts.native, account, place, rule, until_ns):
+            self.counts.make_room()
+
+    def _serve(self, need: int, offset: int, now_ns: int) -> None:
+        """Make the rules or the room for which the core has stopped."""
+        state = self.counts.state
+        self._post_crossings(offset, now_ns)
+        if need == _NEED_ROOM:
+            self.counts.make_room()
+            return
+        if len(self._rules.held) > self._rules_max:  # drop the sets that no account has any more
+            self._rules_max = _SETS_MIN + 4 * limits.CAPS_MAX * (
+                len(self._own.by_account) + len(self._subscriptions.accounts)
+            )
+            self._forget_rules()
+        account, place = state[CapState.ACCOUNT] & limits.ACCOUNT_ID_MAX, state[CapState.FEATURE]
+        self._assign(account, place, *self._first_rule(account, place, now_ns))
+        self._assigned_ns = now_ns
+
+    # ------------------------------------------------------------ takes
+
+    def judge(
+        self,
+        account: int,
+        place: int,
+        cost: int,
+        over: int,
+        time_ns: int,
+        now_ns: int,
+        properties: bytes,
+        *,
+        checks: bool,
+        counts: bool,
+    ) -> CapRefusal | None:
+        """Return why the caps refuse an event, if it `checks` them. Otherwise it `counts` until `end_judging`.
+
+        `over` is the overage that the event adds, together with that of earlier events that aren't in the log.
+        """
+        if now_ns < self._assigned_ns:  # the clock was set back
+            self._forget_rules()
+        request = _request(
+            account,
+            place,
+            min(cost, limits.VALUE_MAX),
+            min(over, limits.VALUE_MAX),
+            time_ns,
+            now_ns,
+            checks,
+            counts,
+        )
+        while found := core.judge_caps(
+            self.counts.native.address, self._tables.native.address, request, properties, len(properties)
+        ):
+            if found == _REFUSED:
+                state = self.counts.state
+                held = self._rules.held[state[CapState.RULE]]
+                assert held is not None, "a rule has refused"
+                cap = held.cap
+                return CapRefusal(
+                    cap.code,
+                    _REASONS[state[CapState.REASON] - 1],
+                    state[CapState.RETRY_NS],
+                    [*filter(None, [cap.per]), *cap.where],
+                )
+            self._serve(found, TENTATIVE, now_ns)
+        return None
+
+    def end_judging(self) -> None:
+        """Take back what `judge` has counted."""
+        self.counts.take_back(TENTATIVE)
+
+    def read(self, account: int, place: int, held: HeldCap, now_ns: int) -> tuple[int, int, int]:
+        """Return an account's own count of a cap, when its window ends (0: none is open), and since when counts of values are running."""
+        rule, found = self._rules.first_rule(self._features[place], [held]), np.zeros(3, np.int64)
+        self.counts.use(**self._rules.arrays)
+        core.read_cap(self.counts.native, self._tables.native, rule, account, place, now_ns, found)
+        used, end_ns, since_ns = found.tolist()
+        return used, end_ns, since_ns
+
+    # ------------------------------------------------------------ records
+
+    def count(
+        self,
+        data: Bytes,
+        columns: Ints,
+        slots: Ints,
+        verdicts: Bytes | None,
+        offset: int,
+        append_ns: int,
+        settled: Iterable[tuple[int, int, bytes]],
+    ) -> None:
+        """Count the accepted events of a record, before they draw on grants.
+
+        `settled` has ranges of events, in order, each with the properties that stand in for those which its events lack.
+        """
+        if append_ns < self._assigned_ns:
+            self._forget_rules()
+        done, state = 0, self.counts.state
+        ranges = [one for first, end, properties in settled for one in ((first, b""), (end, properties))]
+        for end, others in (*ranges, (columns.item(C_EVENTS), b"")):
+            while (
+                done := core.count_events(
+                    data,
+                    columns,
+                    verdicts,
+                    done,
+                    end,
+                    offset,
+                    append_ns,
+                    slots,
+                    others,
+                    len(others),
+                    self._tables.native,
+                    self.counts.native,
+                )
+            ) < end:
+                self._serve(state[CapState.NEED], offset, append_ns)
+        if state[CapState.CROSSINGS]:
+            self._post_crossings(offset, append_ns)
+
+    def refund(self, voided: Voided, place: int, cost: int, offset: int, append_ns: int) -> None:
+        """Take a voided event out of the running windows that have counted it."""
+        if append_ns < self._assigned_ns:
+            self._forget_rules()
+        request = _request(voided.account, place, cost, 0, voided.time_ns, append_ns, False, False)
+        properties = property_set(voided.properties.items())
+        while need := core.refund_caps(
+            self.counts.native,
+            self._tables.native,
+            request,
+            properties,
+            len(properties),
+            voided.stored_ns,
+            offset,
+        ):
+            self._serve(need, offset, append_ns)
+
+    def erase(self, accounts: Sequence[int], offset: int) -> None:
+        """End the counts of erased accounts, whose values may name people."""
+        rows = self.counts.rows
+        self.counts.end(
+            np.flatnonzero(
+                np.isin(rows["account"], np.array(accounts, np.uint64)) & (rows["text"] != TEXT_ASSIGNED)
+            ),
+            offset,
+        )
+        self.counts.sweep_soon()
+        for account in accounts:
+            self.forget(account, self.places)
+
+    def _post_crossings(self, offset: int, append_ns: int) -> None:
+        """Post an alert for each threshold that counts have reached."""
+        counts, tables = self.counts, self._tables
+        crossings, counts.state[CapState.CROSSINGS] = (
+            counts.crossings[: counts.state[CapState.CROSSINGS]].tolist(),
+            0,
+        )
+        for rule, row, place, percent, used, amount, start_ns, end_ns in crossings:
+            held, account, value = (
+                self._rules.held[rule],
+                int(counts.rows["account"][row]),
+                counts.value_of(row),
+            )
+            assert held is not None, "a rule has the threshold"
+            label = self._own.add_label(
+                Label(offset, account, held.cap.code, value),
+                is_customers=held.source == "customer",
+                is_exact=self._is_exact,
+            )
+            tables.ready()
+            tables.counters[LedgerCounters.POSTINGS] += 1
+            tables.postings[-1] = (
+                offset,
+                account,
+                append_ns,
+                percent,
+                place,
+                CAP,
+                used,
+                amount,
+                label,
+                start_ns,
+                end_ns,
+            )

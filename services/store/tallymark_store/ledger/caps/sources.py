@@ -1,0 +1,220 @@
+"""Which caps hold for an account: those of the feature, of its plans, of the account, and of its customer (ADR 38)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.messages import CapSource
+from tallymark_protocol.model import Allowance, Cap
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.records import OwnCap
+from tallymark_store.ledger.subscriptions import Subscriptions, phases_from
+
+OwnCaps = Mapping[int, list[OwnCap]]  # of one account, by the uid of a feature; replaced, and never changed
+_NONE: Final[OwnCaps] = {}
+
+
+class HeldCap(NamedTuple):
+    """A cap that holds for an account."""
+
+    cap: Cap
+    source: CapSource
+    expires_ns: int = 0
+
+
+class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What the alerts of one count are about. An alert's row has only the label's number."""
+
+    offset: int  # of the first record with such an alert
+    account: int
+    cap: str
+    value: str | None
+
+
+CustomerLabels = Mapping[int, Label]  # of one account, the last used at the end; replaced, and never changed
+_NO_LABELS: Final[CustomerLabels] = {}
+_OF_CUSTOMER: Final = 1 << 62  # this bit marks the number of a customer's label
+_FORGOTTEN: Final = "(customer)"  # stands for the code of a customer's cap once its label is dropped
+
+
+class _Stored(msgspec.Struct, array_like=True):
+    own: dict[int, dict[int, list[OwnCap]]]
+    labels: dict[int, Label]
+    customer_labels: dict[int, dict[int, Label]] = {}
+
+
+class _Former(NamedTuple):
+    """What an account had before an uncommitted record."""
+
+    offset: int
+    account: int
+    own: OwnCaps
+    customer_labels: CustomerLabels
+    labels: dict[int, Label]  # that the record has changed
+
+
+class AccountCaps:
+    """The caps of single accounts, and the labels of alerts.
+
+    Attributes:
+        by_account: their own caps.
+    """
+
+    def __init__(self, encoded: bytes = b"") -> None:
+        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored({}, {})
+        self.by_account: dict[int, OwnCaps] = dict(stored.own)
+        self._labels = stored.labels  # by number
+        self._customer_labels: dict[int, CustomerLabels] = dict(stored.customer_labels)  # by account
+        self._undo: list[_Former] = []
+
+    @property
+    def has_labels(self) -> bool:
+        """Whether some cap has raised an alert."""
+        return bool(self._labels or self._customer_labels)
+
+    def of(self, account: int, uid: int) -> list[OwnCap]:
+        """Return an account's own caps of a feature, also those that have expired."""
+        return self.by_account.get(account, _NONE).get(uid, [])
+
+    def _keep(self, account: int, offset: int, labels: dict[int, Label] | None = None) -> None:
+        """Note what an account has, before the record at an offset changes it."""
+        if labels or not self._undo or self._undo[-1][:2] != (offset, account):
+            own, customer = (
+                self.by_account.get(account, _NONE),
+                self._customer_labels.get(account, _NO_LABELS),
+            )
+            self._undo.append(_Former(offset, account, own, customer, labels or {}))
+
+    def put(self, account: int, uid: int, caps: list[OwnCap], offset: int) -> None:
+        """Replace an account's own caps of a feature, by the record at an offset."""
+        self._keep(account, offset)
+        former = self.by_account.pop(account, _NONE)
+        if own := {key: one for key, one in {**former, uid: caps}.items() if one}:
+            self.by_account[account] = own
+
+    def add_label(self, label: Label, *, is_customers: bool, is_exact: bool) -> int:
+        """Return the number of a label. Unless the log's rules are exact, it may be that of another label."""
+        subject = msgspec.structs.astuple(label)[1:]
+        digest = hashlib.blake2b(msgspec.msgpack.encode(subject), digest_size=8).digest()
+        number = int.from_bytes(digest, "little") >> 2 or 1
+        if not is_exact:
+            self._labels.setdefault(number, label)
+            return number
+        labels = dict(self._customer_labels.get(label.account, _NO_LABELS)) if is_customers else self._labels
+        mark = _OF_CUSTOMER if is_customers else 0
+        while msgspec.structs.astuple(labels.setdefault(mark | number, label))[1:] != subject:
+            number = number % (_OF_CUSTOMER - 1) + 1
+        if is_customers:
+            labels[mark | number] = labels.pop(mark | number)
+            if len(labels) > limits.CUSTOMER_LABELS_MAX:
+                del labels[next(iter(labels))]
+            self._keep(label.account, label.offset)
+            self._customer_labels[label.account] = labels
+        return mark | number
+
+    def label(self, account: int, number: int) -> Label | None:
+        """Return the label that an account's alert has the number of."""
+        if not number & _OF_CUSTOMER:
+            return self._labels.get(number)
+        return self._customer_labels.get(account, _NO_LABELS).get(number) or Label(
+            0, account, _FORGOTTEN, None
+        )
+
+    def erase(self, account: int, offset: int) -> None:
+        """Remove an account's caps, and the values in its labels: they may name people."""
+        labels = {number: one for number, one in self._labels.items() if one.account == account and one.value}
+        if labels or account in self.by_account or account in self._customer_labels:
+            self._keep(account, offset, labels)
+            self.by_account.pop(account, None)
+            self._labels |= _without_values(labels)
+            if account in self._customer_labels:
+                self._customer_labels[account] = _without_values(self._customer_labels[account])
+
+    def settle(self, end_offset: int) -> None:
+        """Forget what the committed records below an offset have replaced."""
+        if self._undo and self._undo[0].offset < end_offset:
+            self._undo = [one for one in self._undo if one.offset >= end_offset]
+
+    def _earlier(
+        self, applied: int
+    ) -> tuple[dict[int, OwnCaps], dict[int, Label], dict[int, CustomerLabels]]:
+        own, labels, customer = dict(self.by_account), dict(self._labels), dict(self._customer_labels)
+        for former in reversed(self._undo):
+            if former.offset >= applied:
+                own[former.account], customer[former.account] = former.own, former.customer_labels
+                labels |= former.labels
+        return (
+            {account: own[account] for account in sorted(own) if own[account]},
+            {number: one for number, one in labels.items() if one.offset < applied},
+            {account: customer[account] for account in sorted(customer) if customer[account]},
+        )
+
+    def take_back(self, applied: int) -> None:
+        """Take back the changes of the records from an offset on."""
+        self.by_account, self._labels, self._customer_labels = self._earlier(applied)
+        self._undo = [one for one in self._undo if one.offset < applied]
+
+    def encode(self, applied: int, keeps: Callable[[int], bool] = lambda _: True) -> bytes:
+        """Return the state as of the folded offset, of all accounts or of some; empty where there is nothing."""
+        own, labels, customer = self._earlier(applied)
+        own = {account: caps for account, caps in own.items() if keeps(account)}
+        labels = {number: one for number, one in labels.items() if keeps(one.account)}
+        if customer := {account: one for account, one in customer.items() if keeps(account)}:
+            return msgspec.msgpack.encode((own, labels, customer))
+        return msgspec.msgpack.encode((own, labels)) if own or labels else b""
+
+
+def _without_values(labels: Mapping[int, Label]) -> dict[int, Label]:
+    return {number: msgspec.structs.replace(one, value=None) for number, one in labels.items()}
+
+
+def caps_of(
+    record: FeatureRecord, subscriptions: Subscriptions, own: AccountCaps, account: int, now_ns: int
+) -> tuple[list[HeldCap], int]:
+    """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
+
+    A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the account's, and the account's
+    with an end. A customer's caps replace nothing.
+    """
+    found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
+    timelines = [phases_from(one, now_ns) for _, one in sorted(subscriptions.of(account).items())]
+    found |= {
+        (False, cap.code): HeldCap(cap, "plan") for cap in _of_plans(record, subscriptions, account, now_ns)
+    }
+    running = [one for one in own.of(account, record.uid) if not 0 < one.expires_ns <= now_ns]
+    for one in sorted(running, key=lambda one: one.expires_ns > 0):
+        found[one.by_customer, one.cap.code] = HeldCap(
+            one.cap, "customer" if one.by_customer else "account", one.expires_ns
+        )
+    changes = [
+        *(phase.start_ns for phases in timelines for phase in phases[:2]),
+        *(one.expires_ns for one in running),
+    ]
+    return [found[key] for key in sorted(found)], min(
+        (one for one in changes if one > now_ns), default=TIME_END_NS
+    )
+
+
+def _of_plans(
+    record: FeatureRecord, subscriptions: Subscriptions, account: int, now_ns: int
+) -> Iterator[Cap]:
+    of_base, of_add_ons = list[Allowance](), list[Allowance]()
+    for _, timeline in sorted(subscriptions.of(account).items()):
+        for phase in phases_from(timeline, now_ns)[:1]:
+            if phase.plan and phase.start_ns <= now_ns:
+                plan = subscriptions.plans[phase.plan, phase.version]
+                allowances = plan.allowances.get(record.uid), phase.overrides.get(record.uid)
+                (of_add_ons if plan.record.plan.kind == "add_on" else of_base).extend(
+                    one for one in allowances if one is not None
+                )
+    if not of_base and record.plan is not None:
+        of_base.append(record.plan.allowance)
+    for allowance in (*of_base, *of_add_ons):
+        yield from allowance.caps

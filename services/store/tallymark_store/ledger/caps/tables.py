@@ -1,0 +1,171 @@
+"""Encodes sets of caps for the core, as `layouts.Cap` rows. Accounts with the same caps share one set."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from tallymark_core import layouts
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.caps import shape_checksum, shape_of, window_of_cap
+from tallymark_protocol.definitions.features import UNLIMITED, FeatureRecord
+from tallymark_protocol.model import Cap
+from tallymark_store.fold.growing_arrays import Arena
+from tallymark_store.ledger.caps.sources import HeldCap
+
+_WINDOWS: Final = ("clock", "day", "week", "month", "first_use")  # in the order of the core
+RULE_BYTES: Final = 8 * layouts.Cap.WORDS
+
+
+class Shape(NamedTuple):
+    """A cap's shape as the core has it: `tm_shape`."""
+
+    checksum: int
+    lo: int = 0
+    hi: int = 0
+
+
+def digest_shape(cap: Cap, feature_uid: int) -> Shape:
+    """Return a cap's shape with its digest."""
+    halves = struct.unpack("<2q", shape_of(cap, feature_uid).to_bytes(16))
+    return Shape(shape_checksum(cap, feature_uid), *halves)
+
+
+class _Encoded(NamedTuple):
+    cap: Cap
+    shape: Shape
+    fields: list[int]  # of its rule, from the amount on
+
+
+class _Table:
+    """Rows to which others are appended."""
+
+    def __init__(self, dtype: type[np.generic], columns: int = 1) -> None:
+        self.arena = Arena(dtype, columns=columns, reserve_rows=0)
+        self.count = 0
+
+    def add(self, rows: Any) -> tuple[int, int]:
+        """Append rows, and return their range."""
+        start, self.count = self.count, self.count + len(rows)
+        self.arena.ensure(self.count)
+        if len(rows):
+            self.arena.array[start : self.count] = rows
+        return start, self.count
+
+
+class CapRules:
+    """The sets of caps that accounts have had since the rules were last dropped. Each cap is encoded once.
+
+    Args:
+        is_exact: whether the log's rules give shapes their digests, and customers' caps their limits.
+
+    Attributes:
+        held: by the number of a rule, its cap; None ends a set.
+        size: about the bytes of all sets.
+    """
+
+    def __init__(self, *, is_exact: bool) -> None:
+        self.held: list[HeldCap | None] = []
+        self.size = 0
+        self._is_exact = is_exact
+        self._numbers: dict[
+            tuple[int, bytes], int
+        ] = {}  # by feature and encoded cap, its place in `_encoded`
+        self._encoded: list[_Encoded] = []
+        # By the numbers of its caps, each with whether it is the customer's, the first rule of a set.
+        self._sets: dict[tuple[tuple[int, bool], ...], int] = {}
+        self._zones_of: dict[int, int] = {}
+        self._rules = _Table(np.int64, layouts.Cap.WORDS)
+        self._amounts = _Table(np.int64, layouts.Price.WORDS)
+        self._texts = _Table(np.uint8)
+        self._zones = _Table(np.int64)
+
+    @property
+    def arrays(self) -> dict[str, Any]:
+        """The arrays of `tm_caps` in the core, by their names there."""
+        tables = {
+            "rules": self._rules,
+            "amounts": self._amounts,
+            "rule_texts": self._texts,
+            "zones": self._zones,
+        }
+        return {name: table.arena.array for name, table in tables.items()}
+
+    def first_rule(self, record: FeatureRecord, held: Sequence[HeldCap]) -> int:
+        """Return where the rules of a feature's caps begin. The arrays may be other ones afterwards."""
+        key = tuple((self._number_of(record, one.cap), one.source == "customer") for one in held)
+        if key not in self._sets:
+            ordered = sorted(
+                ((self._encoded[number], is_customers) for number, is_customers in key),
+                key=lambda one: one[0].shape,
+            )
+            shared = {one.shape for one, is_customers in ordered if not is_customers}
+            rows = [
+                [
+                    *one.shape,
+                    *self._limits(is_customers=is_customers, is_shared=one.shape in shared),
+                    *one.fields,
+                ]
+                for one, is_customers in ordered
+            ]
+            self._sets[key] = self._rules.add([*rows, [0] * layouts.Cap.WORDS])[0]
+            self.held += [
+                HeldCap(one.cap, "customer" if is_customers else "account") for one, is_customers in ordered
+            ]
+            self.held.append(None)
+            self.size += RULE_BYTES * (len(rows) + 1)
+        return self._sets[key]
+
+    def _limits(self, *, is_customers: bool, is_shared: bool) -> tuple[int, int, int]:
+        """Return a rule's `values_max`, `value_bytes` and `alerts_max`. A customer never limits another cap's count."""
+        alerts_max = limits.CUSTOMER_ALERTS_MAX if is_customers and self._is_exact else 0
+        if is_shared or not self._is_exact:
+            return limits.CAP_VALUES_MAX, 0, alerts_max
+        return limits.CUSTOMER_VALUES_MAX, limits.CUSTOMER_VALUE_BYTES, alerts_max
+
+    def _number_of(self, record: FeatureRecord, cap: Cap) -> int:
+        key = record.uid, msgspec.msgpack.encode(cap)
+        if key not in self._numbers:
+            shape = digest_shape(cap, record.uid)
+            self._numbers[key] = len(self._encoded)
+            self._encoded.append(
+                _Encoded(
+                    cap, shape if self._is_exact else Shape(shape.checksum), self._fields_of(record, cap)
+                )
+            )
+            self.size += len(key[1])
+        return self._numbers[key]
+
+    def _text(self, text: str | None) -> tuple[int, int]:
+        return self._texts.add(np.frombuffer(text.encode(), np.uint8)) if text else (0, 0)
+
+    def _fields_of(self, record: FeatureRecord, cap: Cap) -> list[int]:
+        if record.uid not in self._zones_of:
+            zone = record.zone
+            self._zones_of[record.uid] = self._zones.add([len(zone.instants), *zone.instants, *zone.offsets])[
+                0
+            ]
+        window, (key, value) = window_of_cap(cap), next(iter(cap.where.items()), ("", ""))
+        named = sorted(cap.amounts, key=lambda text: (len(text.encode()), text.encode()))
+        return [
+            _amount(cap.amount),
+            _WINDOWS.index(window.kind),
+            window.length_ns,
+            self._zones_of[record.uid],
+            cap.counts == "overage",
+            cap.if_missing == "share",
+            *self._text(cap.per),
+            *self._text(key),
+            *self._text(value),
+            *self._amounts.add([(*self._text(text), _amount(cap.amounts[text])) for text in named]),
+            *sorted(cap.alert_at_percent),
+            *[0] * (limits.FEATURE_MARKS_MAX - len(cap.alert_at_percent)),
+        ]
+
+
+def _amount(amount: int | None) -> int:
+    return UNLIMITED if amount is None else amount

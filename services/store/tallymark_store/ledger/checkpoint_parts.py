@@ -1,0 +1,151 @@
+"""Serialises the ledger as of the folded offset, for checkpoints and for comparing replicas.
+
+`applied` is the folded offset, and `last_ns` is the append time of the record before that offset.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_protocol.definitions.features import decode_feature, encode_feature
+from tallymark_store.ledger.caps.counts import loaded, stored
+from tallymark_store.ledger.caps.sources import AccountCaps
+from tallymark_store.ledger.notes import Notes
+from tallymark_store.ledger.openings import Openings
+from tallymark_store.ledger.postings import Postings
+from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.subscriptions import Subscriptions
+from tallymark_store.ledger.tables import (
+    EARLIER_ANNEX,
+    KEPT_ANNEX,
+    MONTH,
+    POSTING,
+    USAGE,
+    Rows,
+    with_fields,
+)
+from tallymark_store.ledger.versions import Beginning
+
+
+def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows | bytes]:
+    """Return the parts of a checkpoint that hold a ledger; none where the ledger is empty."""
+    log = [(offset, encode_feature(record)) for offset, record in ledger.feature_log if offset < applied]
+    if not log:
+        return _account_parts(ledger, applied)
+    return {
+        "ledger.features": msgspec.msgpack.encode(log),
+        "ledger.grants": ledger.tables.earlier_grants(applied),
+        "ledger.reservations": ledger.reservations.encode(applied, last_ns),
+        **_tracking_parts(ledger, applied),
+        **_account_parts(ledger, applied),
+        **_count_parts(ledger, applied, last_ns),
+    }
+
+
+def _count_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows]:
+    if ledger.caps is None:
+        return {}
+    counts, texts = ledger.caps.counts.earlier(applied, last_ns)
+    return {"ledger.counts": stored(counts), "ledger.count_texts": texts} if len(counts) else {}
+
+
+def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    """Return the parts that a ledger without features may have."""
+    encoded = {
+        "ledger.subscriptions": ledger.subscriptions.encode(applied),
+        "ledger.caps": ledger.account_caps.encode(applied),
+    }
+    return {**ledger.billings.parts(applied), **{name: part for name, part in encoded.items() if part}}
+
+
+def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    if not any(record.books for offset, record in ledger.feature_log if offset < applied):
+        return {}
+    posted, waiting = ledger.postings.earlier(applied)
+    recounted, annexes = _recount_parts(ledger, applied), ledger.tables.earlier_annexes(applied)
+    return {
+        "ledger.annexes": annexes if recounted else with_fields(annexes, EARLIER_ANNEX),
+        "ledger.months": ledger.tables.earlier_months(applied),
+        "ledger.postings": waiting,
+        "ledger.posted": posted.to_bytes(8, "little"),
+        **recounted,
+    }
+
+
+def _recount_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    """Return the parts of recounted features; none where there is none, so that digests are those of older releases."""
+    beginnings = {uid: one for uid, one in ledger.beginnings.items() if one.offset < applied}
+    if not beginnings:
+        return {}
+    times = {offset: time_ns for offset, time_ns in ledger.feature_times.items() if offset < applied}
+    openings = ledger.openings.only([ledger.place_of(uid) for uid in beginnings])
+    return {
+        "ledger.versions": msgspec.msgpack.encode((times, beginnings)),
+        "ledger.usages": ledger.tables.earlier_usages(applied),
+        "ledger.notes": ledger.notes.encode(applied),
+        "ledger.opening_grants": openings.grants,
+        "ledger.opening_months": openings.months,
+    }
+
+
+def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
+    """Return the ledger that the parts of a checkpoint hold.
+
+    Raises:
+        ValueError: the parts don't fit together.
+        RemoteProtocolError: a feature can't be read.
+    """
+    ledger = Ledger(salt)
+    ledger.billings.load(parts)
+    ledger.subscriptions = Subscriptions(bytes(parts.get("ledger.subscriptions", b"")))
+    ledger.account_caps = AccountCaps(bytes(parts.get("ledger.caps", b"")))
+    if "ledger.features" not in parts:
+        return ledger
+    log = msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]])
+    if "ledger.versions" in parts:
+        ledger.feature_times, ledger.beginnings = msgspec.msgpack.decode(
+            bytes(parts["ledger.versions"]), type=tuple[dict[int, int], dict[int, Beginning]]
+        )
+        ledger.notes = Notes(bytes(parts["ledger.notes"]))
+        ledger.openings = Openings(
+            *(np.array(parts[f"ledger.opening_{name}"]) for name in ("grants", "months"))
+        )
+    ledger.restore_features([(offset, decode_feature(data)) for offset, data in log])
+    usages = np.asarray(parts.get("ledger.usages", np.zeros(0, USAGE)))
+    annexes = np.asarray(parts.get("ledger.annexes", np.zeros(0, KEPT_ANNEX)))
+    months = np.asarray(parts.get("ledger.months", np.zeros(0, MONTH)))
+    postings = np.asarray(parts.get("ledger.postings", np.zeros(0, POSTING)))
+    ledger.tables.fill(
+        np.asarray(parts["ledger.grants"]), annexes, months, usages, postings, len(ledger.features)
+    )
+    ledger.postings = Postings(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
+    ledger.reservations.load(bytes(parts["ledger.reservations"]))
+    if "ledger.counts" in parts:
+        counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
+        ledger.restore_counts(loaded(counts, texts), texts)
+    return ledger
+
+
+def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
+    """Return a 64-bit digest of the parts of a ledger; 0 where the ledger is empty."""
+    pieces = [encode_feature(record) for offset, record in ledger.feature_log if offset < applied]
+    of_grants = 0
+    if pieces:
+        grants = ledger.tables.earlier_grants(applied)
+        of_grants = core.digest_grants(grants, len(grants))
+        if counted := _count_parts(ledger, applied, last_ns):
+            counts, texts = counted["ledger.counts"], counted["ledger.count_texts"]
+            of_grants += core.digest_counts(loaded(counts, texts), texts, len(counts))
+        pieces.append(ledger.reservations.encode(applied, last_ns))
+    others = _tracking_parts(ledger, applied) | _account_parts(ledger, applied)
+    pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]
+    if not pieces:
+        return 0
+    state = hashlib.blake2b(b"".join(pieces), digest_size=8).digest()
+    return (int.from_bytes(state, "little") + of_grants) & (2**64 - 1)

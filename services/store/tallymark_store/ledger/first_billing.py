@@ -1,0 +1,50 @@
+"""Adjusts an account's existing months and grant windows when the account gets its first billing day."""
+
+from __future__ import annotations
+
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.ledger.tables import Tables
+from tallymark_store.ledger.windows import GrantWindows, Windows
+
+
+def newest_month(tables: Tables, first: int) -> int:
+    """Return the row of the newest month of the chain that a grant begins; -1 where it has none."""
+    return int(tables.annexes[first]["month"]) - 1
+
+
+def move_to_billing(
+    tables: Tables, rows: list[int], windows: GrantWindows, from_ns: int, offset: int
+) -> None:
+    """End an account's running month, and its unused daily and monthly windows, where its first billing begins.
+
+    A window that was drawn on keeps its end.
+
+    Args:
+        tables: of the ledger.
+        rows: of the account's grants of a feature.
+        windows: of these grants, with the billing.
+        from_ns: when the billing begins.
+        offset: of its record.
+    """
+    month = newest_month(tables, rows[0])
+    if month >= 0 and tables.months[month]["end_ns"] > from_ns:
+        tables.keep_month(offset, month)["end_ns"] = from_ns
+    for row in rows:
+        grant = tables.grant(row)
+        if windows.every_of(grant) in {"day", "month"} and windows.has_same_rule(grant):
+            stored = windows.stored(grant)
+            cut = _cut(stored, from_ns, int(grant["starts_ns"]))
+            if cut != stored:
+                windows.write(tables.keep_grant(offset, row), cut)
+
+
+def _cut(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
+    """Return a grant's windows without their unused time from an instant on; the grant's next use begins another window there."""
+    present, past = stored
+    if present.used or present.beyond or present.period.end_ns <= from_ns:
+        return stored
+    if present.period.start_ns < from_ns:
+        return Windows(present._replace(period=Period(present.period.start_ns, from_ns)), past)
+    if past is None:
+        return Windows(present._replace(period=Period(starts_ns, starts_ns)))
+    return _cut(Windows(past), from_ns, starts_ns)

@@ -1,0 +1,66 @@
+"""Lists the plans that an account has in the period of a bill. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from tallymark_protocol.definitions.features import DefaultPlan
+from tallymark_protocol.messages import PlanLine
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.records import Phase
+from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.subscriptions import (
+    Timeline,
+    Timelines,
+    phases_before,
+    phases_from,
+)
+
+
+def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:
+    """Return the plans that an account has in a period, by their start."""
+    timelines, defaults = (
+        ledger.subscriptions.of(account),
+        ledger.versions.default_plans,
+    )
+    found: list[PlanLine] = []
+    for timeline in timelines.values():
+        for phase, period in _periods(timeline, bill):
+            line = PlanLine(
+                phase.plan,
+                phase.version,
+                period.start_ns,
+                period.end_ns,
+                phase.quantity,
+                bool(phase.trial_ends_ns),
+            )
+            _add(found, line)
+    ends = [*(since_ns for since_ns, _ in defaults[1:]), TIME_END_NS]
+    for (since_ns, plan), until_ns in zip(defaults, ends, strict=False):
+        if plan is not None and since_ns < bill.end_ns and bill.start_ns < until_ns:
+            _add_default(
+                found, plan, timelines, Period(max(since_ns, bill.start_ns), min(until_ns, bill.end_ns))
+            )
+    return sorted((one for one in found if one.plan), key=lambda one: (one.start_ns, one.plan))
+
+
+def _add_default(found: list[PlanLine], plan: DefaultPlan, timelines: Timelines, within: Period) -> None:
+    for phase, period in _periods([Phase(0, -1), *timelines.get(plan.group, ())], within):
+        if not phase.plan:
+            _add(found, PlanLine(plan.code, plan.version, period.start_ns, period.end_ns, is_default=True))
+
+
+def _periods(timeline: Timeline, within: Period) -> Iterator[tuple[Phase, Period]]:
+    phases = phases_before(phases_from(timeline, within.start_ns), within.end_ns)
+    for phase, end_ns in zip(phases, [*(one.start_ns for one in phases[1:]), within.end_ns], strict=False):
+        yield phase, Period(max(phase.start_ns, within.start_ns), end_ns)
+
+
+def _add(found: list[PlanLine], line: PlanLine) -> None:
+    """Add a line, or lengthen the last one: a change of overrides or of the source makes no line."""
+    if found and line == replace(found[-1], start_ns=found[-1].end_ns, end_ns=line.end_ns):
+        line = replace(line, start_ns=found.pop().start_ns)
+    found.append(line)

@@ -1,0 +1,365 @@
+"""Recounts an account by replaying its usage rows in event time against the grants in force at each time (ADR 35). Read-only.
+
+The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant causes a change within a
+row's interval, the row has to be **measured** from raw events. Until then the row counts at its start time, and the recount stays due.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter as Sums
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from tallymark_core.library import core
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.account_grants import DEFAULT, AccountGrants, Counter, Source
+from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.records import (
+    AccountRecount,
+    GrantUse,
+    MonthUse,
+    PlanUse,
+    RowUse,
+    WindowUse,
+)
+from tallymark_store.ledger.tables import number_of
+from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
+from tallymark_store.ledger.versions import BEFORE_BOOKS, OWN, UNMEASURED
+from tallymark_store.ledger.windows import NOTHING, plan_state
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+class Replay(NamedTuple):
+    """The result of a recount."""
+
+    recount: AccountRecount
+    unmeasured: Period | None  # the event times whose raw events have to be read
+    work: int  # grows as the time that the replay has taken: about one for each row and each window
+
+
+class _Month(msgspec.Struct):
+    end_ns: int
+    included: int = 0
+    over: int = 0
+    hard: int = 0
+    prepaid: int = 0  # the part of the opening balance's `included` that grants have covered which come once
+
+
+def replay(
+    ledger: Ledger,
+    account: int,
+    place: int,
+    now_ns: int,
+    sealed_ns: int,
+    measured: Sequence[UsageRow] = (),
+    *,
+    gives_up: bool = False,
+) -> Replay:
+    """Count an account's use of a feature again.
+
+    Args:
+        ledger: as of the log's end.
+        account: which has a grant, or usage.
+        place: of the feature.
+        now_ns: the append time of the record that will have the result.
+        sealed_ns: a grace time has closed the months that end before this instant.
+        measured: rows to add: those of raw events, and the opposites of the rows that had these events.
+        gives_up: whether the raw events are gone, so that no row is measured.
+    """
+    return _Replayer(ledger, account, place, gives_up=gives_up).run(measured, now_ns, sealed_ns)
+
+
+def expected_work(ledger: Ledger, account: int, place: int) -> int:
+    """Return about the `Replay.work` of an account's recount."""
+    grants = list(ledger.tables.chain(account, place))
+    return _work_of(core.count_usages(ledger.tables.native, grants[0]), len(grants))
+
+
+def _work_of(row_count: int, source_count: int) -> int:
+    return (1 + row_count) * (1 + source_count // 8)
+
+
+def kept_usage(ledger: Ledger, account: int, place: int, key: int) -> int:
+    """Return the usage with which the first window of a plan grant begins. The grant has started."""
+    return _Replayer(ledger, account, place, gives_up=True).kept_usage(key)
+
+
+class _Replayer:
+    def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
+        self._ledger, self._account, self._place = ledger, account, place
+        self._first = next(ledger.tables.chain(account, place))
+        self._terms = AccountGrants(ledger, account, place)
+        self._stored = usage_rows(ledger.tables, self._first)
+        self._gives_up = gives_up
+        self._spans: dict[int, list[int]] = {
+            OWN: [0, TIME_END_NS],
+            BEFORE_BOOKS: [0, TIME_END_NS],
+        }  # by source
+        self._measured_ns = ledger.measured_ns(account, place)
+        self._months = {
+            int(one["start_ns"]): _Month(
+                self._terms.month_at(max(int(one["start_ns"]), 0)).end_ns,
+                number_of(one["included"]),
+                number_of(one["over"]),
+                prepaid=int(one["prepaid"]),
+            )
+            for one in self._terms.opening_months
+        }
+        self._postings: Sums[int] = Sums()  # changes of overage, by event time
+        self._result: list[UsageRow] = []
+        self._unmeasured: list[Period] = []
+
+    def run(self, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int) -> Replay:
+        """Replay the rows, and return what changes."""
+        self._replay(measured)
+        unmeasured = None
+        if spans := self._unmeasured:
+            unmeasured = Period(min(one.start_ns for one in spans), max(one.end_ns for one in spans))
+        recount = AccountRecount(
+            self._account,
+            [use for source in self._terms.sources if (use := self._grant_use(source, now_ns)) is not None],
+            max(len(self._result), len(self._stored)),
+            self._changed_rows(),
+            self._changed_months(sealed_ns),
+            [
+                piece
+                for time_ns, change in sorted(self._postings.items())
+                for piece in _pieces(time_ns, change)
+            ],
+            self._measured_ns,
+            is_final=unmeasured is None,
+        )
+        sources = self._terms.sources
+        windows = sum(1 + len(one.carried) // 30 for source in sources for one in source.counters)
+        terms = sum(len(source.terms) for source in sources)
+        return Replay(recount, unmeasured, _work_of(len(self._stored), len(sources)) + windows + terms)
+
+    def kept_usage(self, key: int) -> int:
+        """Replay the rows, and return `Counter.kept` of a plan grant's first window."""
+        self._replay(())
+        source = next(one for one in self._terms.sources if one.offset == key)
+        return self._terms.counter(source, source.starts_ns).kept
+
+    def _replay(self, measured: Sequence[UsageRow]) -> None:
+        """Replay the rows, one interval after the other."""
+        rows = _netted([*self._stored, *measured, *self._earlier_events()])
+        for source in {row.source for row in rows} - self._spans.keys():
+            self._spans[source] = self._terms.load_spans(source)
+        month, first = Period(0, 0), 0
+        while first < len(rows):
+            time_ns = rows[first].start_ns
+            month = month if time_ns < month.end_ns else self._terms.month_at(time_ns)
+            interval, end = self._terms.interval_at(time_ns, month), first
+            while end < len(rows) and rows[end].start_ns < interval.end_ns:
+                end += 1
+            self._replay_interval(rows[first:end], interval, month)
+            first = end
+
+    def _earlier_events(self) -> list[UsageRow]:
+        """Return a row that stands for the events from before the feature to which a new grant has made the feature apply."""
+        applies_ns = self._terms.applies_ns
+        until_ns = min(self._ledger.unmeasured_ns(self._place), self._measured_ns or TIME_END_NS)
+        if max(applies_ns, 1) >= until_ns:
+            return []
+        self._measured_ns = max(applies_ns, 1)
+        return [UsageRow(applies_ns, applies_ns, until_ns - 1, UNMEASURED, 1)]
+
+    # ------------------------------------------------------------ drawing
+
+    def _replay_interval(self, rows: Sequence[UsageRow], interval: Period, period: Period) -> None:
+        time_ns, sources, over = rows[0].start_ns, self._ledger.sources, 0
+        costs: Sums[bool] = Sums()  # by whether the account's months have the events
+        for row in rows:
+            if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
+                costs[row.source != BEFORE_BOOKS] += row.cost
+        if costs and time_ns >= self._terms.applies_ns:
+            in_force = self._terms.in_force(time_ns)
+            if costs[False]:
+                self._use(in_force, time_ns, costs[False], _Month(0, *[int128.MAX] * 4))
+            if costs[True]:
+                month = self._months.setdefault(period.start_ns, _Month(period.end_ns))
+                over = self._use(in_force, time_ns, costs[True], month)
+        kept: list[UsageRow] = []
+        for row in rows:
+            spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
+            if spans_change and row.cost and self._is_measurable(row):
+                self._unmeasured.append(Period(row.start_ns, row.last_ns + 1))
+                kept.append(row._replace(end_ns=row.start_ns))  # later events go to other rows
+            elif (
+                row.source not in sources.deleted
+                and row.source != UNMEASURED
+                and (row.cost or not spans_change)
+            ):
+                end_ns, last_ns = min(row.end_ns, interval.end_ns), min(row.last_ns, interval.end_ns - 1)
+                _merge(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
+        last_ns = max([row.last_ns for row in rows if row.last_ns < interval.end_ns] or [time_ns])
+        self._postings[last_ns] += over
+        for row in rows:
+            self._postings[last_ns if row.last_ns < interval.end_ns else row.last_ns] -= row.over
+        self._result += [row._replace(over=0 if at else over) for at, row in enumerate(kept)]
+
+    def _is_measurable(self, row: UsageRow) -> bool:
+        """Return whether raw events can say what a row has: nothing is counted again that an opening balance has."""
+        beginning = self._ledger.versions.beginnings[self._place]
+        return not self._gives_up and (not beginning.has_opening or row.start_ns >= beginning.append_ns)
+
+    def _use(self, sources: list[Source], time_ns: int, cost: int, month: _Month) -> int:
+        """Use grants up as `draw` in the core does, or give back to them. Return the change of the overage."""
+        terms = self._terms
+        windows = [(source, terms.counter(source, time_ns), source.at(time_ns)) for source in sources]
+        windows.sort(key=lambda one: (min(one[1].end_ns, one[2].expires_ns), one[0].starts_ns, one[0].offset))
+        if cost < 0:
+            return _give_back([counter for _, counter, _ in windows], -cost, month)
+        over = cost
+        for source, counter, _ in windows:
+            amount = source.amount_in(counter, time_ns)
+            part = over if amount == UNLIMITED else min(over, max(amount - counter.used, 0))
+            counter.used += part
+            over -= part
+        if over and windows:
+            # Overage stays with a recurring grant rather than another, and then with a soft one.
+            keeper = min(windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[2].overage_max))
+            keeper[1].beyond += over
+        month.included += cost - over
+        month.over += over
+        month.hard += 0 if any(one.overage_max for _, _, one in windows) else over
+        return over
+
+    # ------------------------------------------------------------ the result
+
+    def _grant_use(self, source: Source, now_ns: int) -> GrantUse | None:
+        """Return a source's last window that has begun, and the window before; None where the source needs no row."""
+        terms = self._terms
+        time_ns = max(min(now_ns, source.at(now_ns).expires_ns - 1), source.starts_ns)
+        if source.offset == DEFAULT and source.at(now_ns).amount == NOTHING:
+            return None
+        if (
+            source.plan is not None and now_ns < source.starts_ns
+        ):  # the usage that it will keep isn't known yet
+            return None
+        present = terms.counter(source, time_ns)
+        past = next((one for one in source.counters if one.end_ns == present.start_ns), None)
+        if (
+            past is None
+            and present.start_ns > source.starts_ns
+            and terms.has_rule_at(source, present.start_ns - 1)
+        ):
+            past = terms.counter(source, present.start_ns - 1)
+        is_unused = not any(one.used or one.beyond for one in (present, past) if one is not None)
+        if source.offset == DEFAULT and is_unused and not self._has_default_row():
+            return None
+        return GrantUse(
+            source.offset,
+            _window_use(source, present, now_ns if source.plan is None else time_ns),
+            None if past is None else _window_use(source, past, now_ns),
+            None if source.plan is None else PlanUse(*plan_state(source.plan, present.carried, time_ns)),
+        )
+
+    def _has_default_row(self) -> bool:
+        tables = self._ledger.tables
+        return any(
+            tables.grants[row]["every"] == EVERY_DEFAULT for row in tables.chain(self._account, self._place)
+        )
+
+    def _changed_rows(self) -> list[RowUse]:
+        """Return the rows that differ from the stored ones. The newest row comes first: most events are in it."""
+        rows = sorted(self._result, reverse=True)
+        rows += [FREE] * (len(self._stored) - len(rows))
+        stored = [FREE] * (len(rows) - len(self._stored)) + self._stored
+        return [
+            RowUse(
+                at,
+                row.start_ns,
+                row.end_ns,
+                row.last_ns,
+                row.source,
+                *map(int128.to_bytes, (row.cost, row.over)),
+            )
+            for at, row in enumerate(rows)
+            if row != stored[at]
+        ]
+
+    def _changed_months(self, sealed_ns: int) -> list[MonthUse]:
+        stored = {start: _Month(*rest) for start, *rest in self._ledger.months_of(self._first)}
+        noted = {note.start_ns for note in self._ledger.notes.of(self._account, self._place, SealedMonth)}
+        found = []
+        for start_ns in sorted({*stored, *self._months}):
+            old = stored.get(start_ns)
+            new = self._months.get(start_ns) or _Month(self._terms.month_at(max(start_ns, 0)).end_ns)
+            new = _Month(new.end_ns, new.included, new.over, min(new.hard, new.over, limits.VALUE_MAX))
+            if new != old:
+                included, over = map(int128.to_bytes, (new.included, new.over))
+                keeps = new.end_ns < sealed_ns and start_ns not in noted
+                found.append(MonthUse(start_ns, new.end_ns, included, over, new.hard, keeps))
+        return found
+
+
+def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
+    """Return the rows that aren't free in the order of time. Rows of one source and range become one, so a row and its opposite cancel."""
+    found: dict[tuple[int, int, int], UsageRow] = {}
+    for row in rows:
+        if row.last_ns >= row.start_ns:
+            key = row.start_ns, row.last_ns, row.source
+            other = found.get(key, FREE)
+            found[key] = row._replace(
+                end_ns=max(row.end_ns, other.end_ns), cost=row.cost + other.cost, over=row.over + other.over
+            )
+    return sorted(found.values())
+
+
+def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
+    """Add a row to the rows of an interval, which have one row for each source."""
+    for at, other in enumerate(kept):
+        if other.source == row.source and max(other.last_ns, row.last_ns) < interval.end_ns:
+            end_ns, last_ns = max(other.end_ns, row.end_ns), max(other.last_ns, row.last_ns)
+            kept[at] = other._replace(end_ns=end_ns, last_ns=last_ns, cost=other.cost + row.cost)
+            return
+    kept.append(row)
+
+
+def _give_back(counters: list[Counter], amount: int, month: _Month) -> int:
+    """Take usage out of an opening balance: first out of the overage, then out of the grants. Return the change of the overage."""
+    amount = min(amount, month.included + month.over)
+    is_known = any(counter.used or counter.beyond for counter in counters) and all(
+        counter.is_remembered for counter in counters
+    )
+    beyond = sum(counter.beyond for counter in counters) if is_known else amount
+    less_over = max(min(amount, month.over, beyond), amount - month.included)
+    month.over -= less_over
+    month.included -= amount - less_over
+    rest = less_over
+    for counter in counters:
+        part = min(rest, counter.beyond)
+        counter.beyond -= part
+        rest -= part
+    rest = amount - less_over
+    for counter in reversed(counters):
+        comes_once = counter.end_ns == TIME_END_NS
+        part = min(rest, counter.used, month.prepaid if comes_once else rest)
+        counter.used -= part
+        month.prepaid -= part * comes_once
+        rest -= part
+    return -less_over
+
+
+def _window_use(source: Source, counter: Counter, now_ns: int) -> WindowUse:
+    amount = source.amount_in(counter, min(counter.end_ns - 1, now_ns))
+    return WindowUse(
+        counter.start_ns, counter.end_ns, amount, *map(int128.to_bytes, (counter.used, counter.beyond))
+    )
+
+
+def _pieces(time_ns: int, change: int) -> list[tuple[int, int]]:
+    """Return a change of overage as the values of events."""
+    whole, rest = divmod(abs(change), limits.VALUE_MAX)
+    sign = 1 if change > 0 else -1
+    return [(time_ns, sign * value) for value in [*[limits.VALUE_MAX] * whole, rest] if value]

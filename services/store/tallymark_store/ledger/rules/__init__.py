@@ -1,0 +1,1 @@
+"""The rules of subscriptions and allowances, as pure functions that know no log, no row and no offset."""

@@ -1,0 +1,118 @@
+"""Reads and writes usage rows from Python, and applies a recount record to a ledger."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from tallymark_core.library import core
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.ledger.account_grants import DEFAULT
+from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.plan_rows import PlanRows
+from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
+from tallymark_store.ledger.tables import HARD, Rows, Tables, number_of
+from tallymark_store.ledger.windows import PlanState, Window, Windows
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+class UsageRow(NamedTuple):
+    """The core's `tm_usage`."""
+
+    start_ns: int
+    end_ns: int
+    last_ns: int
+    source: int
+    cost: int
+    over: int = 0
+
+
+FREE: Final = UsageRow(0, 0, -1, 0, 0)
+
+
+def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
+    """Return the usage rows of the chain that a grant begins, by position."""
+    usages = tables.usages
+    return [_read(usages, row) for row in tables.usage_chain(first)]
+
+
+def _read(usages: Rows, row: int) -> UsageRow:
+    _, start_ns, end_ns, last_ns, cost, over, _, source, _, _ = usages[row].item()
+    return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), number_of(over))
+
+
+def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
+    stored = tables.keep_usage(offset, row)
+    stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
+    stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
+
+
+def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int) -> None:
+    """Put an account's recounted rows in place of the ledger's. Raises RemoteProtocolError where the account lacks a grant."""
+    tables, account = ledger.tables, recount.account
+    rows = {
+        DEFAULT if tables.grants[row]["every"] == EVERY_DEFAULT else int(tables.grants[row]["offset"]): row
+        for row in tables.chain(account, place)
+    }
+    if not rows or any(use.grant not in rows and use.grant != DEFAULT for use in recount.grants):
+        raise RemoteProtocolError(f"the recount at offset {offset} names a grant that isn't in the log")
+    first = next(tables.chain(account, place))
+    windows, writer = ledger.windows(account, place), PlanRows(tables, ledger.notes, account, place, offset)
+    for use in recount.grants:
+        row = (
+            rows[use.grant] if use.grant in rows else core.add_default(tables.ready(), account, place, offset)
+        )
+        writer.write(row, windows, _windows_of(use))
+    _take_rows(tables, first, recount.row_count, recount.rows, offset)
+    for month in recount.months:
+        _take_month(ledger, first, month, offset)
+    for time_ns, value in recount.postings:
+        core.post_overage(tables.ready(), offset, account, place, time_ns, value)
+    head = tables.keep_grant(offset, first)
+    head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
+
+
+def _take_rows(tables: Tables, first: int, count: int, changed: list[RowUse], offset: int) -> None:
+    chain = list(tables.usage_chain(first))
+    if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
+        raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
+    chain[:0] = reversed([core.add_usage(tables.ready(), offset, first) for _ in range(count - len(chain))])
+    for one in changed:
+        cost, over = int128.from_bytes(one.cost), int128.from_bytes(one.over)
+        _write(
+            tables,
+            offset,
+            chain[one.position],
+            UsageRow(one.start_ns, one.end_ns, one.last_ns, one.source, cost, over),
+        )
+
+
+def _take_month(ledger: Ledger, first: int, month: MonthUse, offset: int) -> None:
+    tables = ledger.tables
+    row = core.find_month(tables.native, first, max(month.start_ns, 0))
+    if row < 0:
+        row = core.add_month(tables.ready(), offset, first, month.start_ns, month.end_ns)
+    stored = tables.keep_month(offset, row)
+    if month.keeps_former:
+        included, over = (int128.to_bytes(number_of(stored[name])) for name in ("included", "over"))
+        whose = offset, int(stored["account"]), int(stored["feature"])
+        ledger.notes.add(SealedMonth(*whose, month.start_ns, included, over, int(stored[HARD])))
+    stored["end_ns"], stored[HARD] = month.end_ns, month.hard
+    stored["included"], stored["over"] = (
+        int128.to_words(int128.from_bytes(one)) for one in (month.included, month.over)
+    )
+
+
+def _windows_of(use: GrantUse) -> Windows:
+    def window(one: WindowUse) -> Window:
+        used, beyond = map(int128.from_bytes, (one.used, one.beyond))
+        return Window(Period(one.start_ns, one.end_ns), one.amount, used, beyond)
+
+    plan = None if use.plan is None else PlanState(*msgspec.structs.astuple(use.plan))
+    return Windows(window(use.present)._replace(plan=plan), None if use.past is None else window(use.past))
