@@ -87,7 +87,7 @@ _EPOCH_ORDINAL = dt.date(1970, 1, 1).toordinal()
 # --- the local calendar --------------------------------------------------------------------------------------
 
 
-def _shown_from_s(reading: int, zone: ZoneTable) -> int:
+def shown_from_s(reading: int, zone: ZoneTable) -> int:
     """Return the first UTC second at which the local clock reads the given time or later.
 
     `reading` counts the seconds from 1970-01-01 00:00 on the clock. A time that the clock skips gives the first
@@ -111,7 +111,7 @@ def _day_start_s(day: int, zone: ZoneTable) -> int:
 
     `day` counts from 1970-01-01, in local dates. A skipped day has the same start as the next one.
     """
-    return _shown_from_s(day * DAY_S, zone)
+    return shown_from_s(day * DAY_S, zone)
 
 
 def _day_number(seconds: int, zone: ZoneTable) -> int:
@@ -263,7 +263,7 @@ def window_of(anchor_ns: int, every: Every, time_ns: int, zone: ZoneTable) -> Pe
         if every != "day":
             months = first_month + number * (12 if every == "year" else 1)
             begins = date_in_month(months, first.day).toordinal() - _EPOCH_ORDINAL
-        return _shown_from_s(begins * DAY_S + clock_s, zone) * SECOND_NS + rest_ns
+        return shown_from_s(begins * DAY_S + clock_s, zone) * SECOND_NS + rest_ns
 
     seconds = time_ns // SECOND_NS
     today = (seconds + zone.offset_at(seconds)) // DAY_S
@@ -518,7 +518,7 @@ def _local_bound(instant_ns: int | None, clock_ns: int | None, zone: ZoneTable) 
     if not 0 <= clock_ns <= TIME_END_NS:
         raise InvalidRequestError(f"local time {clock_ns} ns is outside 1970-01-01 to 2262-04-11")
     reading, fraction_ns = divmod(clock_ns, SECOND_NS)
-    second = _shown_from_s(reading, zone)
+    second = shown_from_s(reading, zone)
     if second + zone.offset_at(second) != reading:
         fraction_ns = 0  # the clock skipped that second, so the bound is the instant after the gap
     return max(0, min(second * SECOND_NS + fraction_ns, TIME_END_NS))

@@ -24,7 +24,7 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts have
   cells (`fold.billings`), and accounts may subscribe to plans and have caps (`ledger`).
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
-  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps.counter`).
+  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Subscriptions have facts and terms (ADR 47).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
@@ -64,6 +64,7 @@ AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts
 LATE_AMENDMENTS: Final = 11
 BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
 EXACT_CAPS: Final = 13  # the first version by which caps of different shapes never share a count
+TERMS: Final = 13  # the first version by which an allowance belongs to a paid term
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
@@ -121,6 +122,8 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     predecessors: tuple[Predecessor, ...] = ()  # the oldest first
     bills_ns: int = NEVER  # the append time of the record that begins version 12
     bills_offset: int = 0  # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
+    # Windows and months that start at this instant or later follow version 13. It is 0 in a log that had no features by then.
+    terms_ns: int = NEVER
 
     @property
     def inherited_end(self) -> int:
@@ -156,6 +159,9 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             if FIRST.version < self.version < BILLS <= change.version
             else self.bills_offset,
             bills_ns=min(self.bills_ns, append_ns if change.version >= BILLS else NEVER),
+            terms_ns=(append_ns if self.version >= FEATURES else 0)
+            if self.version < TERMS <= change.version
+            else self.terms_ns,
         )
 
     def sealing_ns(self, append_ns: int) -> int:

@@ -38,7 +38,15 @@ from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
-from tallymark_store.fold.rules import BILLS, EXACT_CAPS, EXACT_GIVING_BACK, GIVING_BACK, VERSION, LogRules
+from tallymark_store.fold.rules import (
+    BILLS,
+    EXACT_CAPS,
+    EXACT_GIVING_BACK,
+    GIVING_BACK,
+    NEVER,
+    VERSION,
+    LogRules,
+)
 from tallymark_store.ledger.account_grants import DEFAULT
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.balances import (
@@ -115,6 +123,7 @@ class Ledger:
         tables: grants, months and postings; from the first feature on, as `postings`.
         postings: says which postings the leader has yet to store.
         is_unreviewed: whether some account may lack a review by the present marks; the leader clears it.
+        terms_ns: as in `LogRules`.
     """
 
     def __init__(self, salt: int = 0) -> None:
@@ -134,6 +143,7 @@ class Ledger:
         self.tables: Tables
         self.postings: Postings
         self.is_unreviewed = False
+        self.terms_ns = NEVER
         self._salt = salt
         self._has_exact_caps = False  # by the log's rules
         self._places: dict[int, int] = {}  # of the features, by uid
@@ -174,6 +184,7 @@ class Ledger:
     def use_rules(self, rules: LogRules) -> None:
         """Go by the rules at the log's end."""
         self.billings.use_rules(rules)
+        self.terms_ns = rules.terms_ns
         if self._has_exact_caps != (rules.version >= EXACT_CAPS):
             self._has_exact_caps = rules.version >= EXACT_CAPS
             self._use_caps()
