@@ -1,4 +1,4 @@
-"""Derives an account's grants of a feature from its subscriptions, and computes their rollover (ADR 37). Pure.
+"""Derives an account's grants of a feature from its subscriptions (ADR 37). Pure.
 
 A **plan grant** lasts as long as the plans of one group include the feature without a gap, and with the same window length. A
 change of plan within that time is a **step** of the grant's terms, so the usage and the rollover stay.
@@ -17,13 +17,12 @@ from tallymark_protocol.model import Every, Rollover
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import Carried, Phase
+from tallymark_store.ledger.rules.rollover import after_month, after_unused_months, total
 from tallymark_store.ledger.subscriptions import PlanVersion, Timeline, Timelines
 
 Plans = Mapping[tuple[str, int], PlanVersion]
 
-_NEVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
 _start_of: Final = itemgetter(0)
-_amount_of: Final = itemgetter(1)
 _CODES: Final = {every: EVERY_PLAN + code for code, every in enumerate((None, *EVERY))}
 
 
@@ -94,61 +93,19 @@ class PlanGrant(NamedTuple):
         if included.amount == UNLIMITED:
             return UNLIMITED
         own = included.prorated if window_start_ns <= start_ns else None
-        amount: int = (included.amount if own is None else own) + sum(map(_amount_of, carried))
+        amount: int = (included.amount if own is None else own) + total(carried)
         return min(amount, limits.VALUE_MAX)
 
     def carried_from(self, window: Period, carried: Carried, used: int, *, is_whole_month: bool) -> Carried:
-        """Return what a window leaves to the next one, by the terms of its last instant.
-
-        Usage draws on what expires first, and the cap removes what expires first. A month that a restart has cut short brings no
-        expiry nearer.
-        """
+        """Return what a window leaves to the next one, by the terms of its last instant."""
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
-        rollover, used = self.step_at(window.end_ns - 1)[2].rollover, 0 if own == UNLIMITED else used
-        left = _aged(carried, used, int(is_whole_month))
-        if rollover is not None:
-            months, rest = rollover.months or _NEVER, max(used - sum(map(_amount_of, carried)), 0)
-            left[months] = left.get(months, 0) + max(own - rest, 0)
-        return _capped(left, rollover)
+        rollover = self.step_at(window.end_ns - 1)[2].rollover
+        return after_month(carried, rollover, own=own, used=used, is_whole_month=is_whole_month)
 
     def carried_through(self, first: Period, count: int, carried: Carried) -> Carried:
-        """Return what some unused whole months of one step leave, as `carried_from` would for each of them in turn.
-
-        One cap at the end is enough: what the cap keeps in place of an amount outlasts that amount.
-        """
-        own = max(self.amount_at(first.end_ns - 1, first.start_ns, ()), 0)
-        rollover, left = self.step_at(first.start_ns)[2].rollover, _aged(carried, 0, count)
-        if rollover is not None and rollover.months:
-            for months in range(max(rollover.months - count, 0) + 1, rollover.months + 1):
-                left[months] = left.get(months, 0) + own
-        elif rollover is not None:
-            left[_NEVER] = left.get(_NEVER, 0) + own * count
-        return _capped(left, rollover)
-
-
-def _aged(carried: Carried, used: int, count: int) -> dict[int, int]:
-    """Return by their months left the amounts that remain after some usage, and some months later."""
-    left = {}
-    for months, amount in carried:
-        if months == _NEVER or months > count:
-            left[months if months == _NEVER else months - count] = amount - used if amount > used else 0
-        used = used - amount if used > amount else 0
-    return left
-
-
-def _capped(left: dict[int, int], rollover: Rollover | None) -> Carried:
-    """Return as much of some amounts as a rollover allows, without what expires first."""
-    most = (
-        limits.VALUE_MAX if rollover is None or rollover.max is None else min(rollover.max, limits.VALUE_MAX)
-    )
-    found = sorted(filter(_amount_of, left.items()))
-    excess = sum(left.values()) - most
-    while excess > 0:
-        months, amount = found.pop(0)
-        if amount > excess:
-            found.insert(0, (months, amount - excess))
-        excess -= amount
-    return tuple(found)
+        """Return what some unused whole months of one step leave."""
+        own = self.amount_at(first.end_ns - 1, first.start_ns, ())
+        return after_unused_months(carried, self.step_at(first.start_ns)[2].rollover, own=own, count=count)
 
 
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int) -> list[PlanGrant]:

@@ -1,0 +1,101 @@
+"""Rollover: what a month of a plan's allowance leaves to the next month. Pure.
+
+A month has its **own** amount, and the amounts that were **carried** into it. A carried amount is stored with its months left, the
+running month included. At the end of a month:
+
+1. The month's usage is subtracted: from the carried amounts, those that expire first before the others, and then from the own amount.
+2. The carried amounts become a month older, and those without months left expire.
+3. The rest of the own amount is added, for `Rollover.months`.
+4. What exceeds `Rollover.max` is removed, beginning with what expires first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.model import Rollover
+from tallymark_store.ledger.records import Carried
+
+FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
+
+
+def after_month(
+    carried: Carried, rollover: Rollover | None, *, own: int, used: int, is_whole_month: bool
+) -> Carried:
+    """Return what a month leaves to the next month.
+
+    Usage under an UNLIMITED own amount leaves the carried amounts alone. A month that was cut short brings no expiry nearer.
+    """
+    if own == UNLIMITED:
+        own = used = 0
+    own_left = max(own - max(used - total(carried), 0), 0)
+    left = _without_first(carried, used)
+    if is_whole_month:
+        left = _aged(left, 1)
+    if rollover is not None:
+        left = _with(left, [(lifetime(rollover), own_left)])
+    return _capped(left, rollover)
+
+
+def after_unused_months(carried: Carried, rollover: Rollover | None, *, own: int, count: int) -> Carried:
+    """Return what `count` whole months without usage leave, as `after_month` would for each of them in turn.
+
+    One cap at the end is enough: what the cap keeps in place of an amount outlasts that amount.
+    """
+    left = _aged(carried, count)
+    if rollover is not None and own != UNLIMITED:
+        if rollover.months:
+            ages = range(min(count, rollover.months))
+            left = _with(left, [(rollover.months - age, own) for age in ages])
+        else:
+            left = _with(left, [(FOREVER, own * count)])
+    return _capped(left, rollover)
+
+
+def total(carried: Carried) -> int:
+    """Return the sum of the carried amounts."""
+    return sum(amount for _, amount in carried)
+
+
+def lifetime(rollover: Rollover) -> int:
+    """Return for how many months the rest of a month's own amount is carried."""
+    return rollover.months or FOREVER
+
+
+def _without_first(carried: Carried, removed: int) -> Carried:
+    """Return the carried amounts less `removed` units, which come from the amounts that expire first."""
+    left = []
+    for months, amount in carried:
+        if amount > removed:
+            left.append((months, amount - removed))
+        removed = max(removed - amount, 0)
+    return tuple(left)
+
+
+def _aged(carried: Carried, count: int) -> Carried:
+    """Return the carried amounts as they are `count` months later."""
+    return tuple(
+        (FOREVER if months == FOREVER else months - count, amount)
+        for months, amount in carried
+        if months == FOREVER or months > count
+    )
+
+
+def _with(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
+    """Return the carried amounts and some more. Amounts that expire together become one amount."""
+    amounts = dict(carried)
+    for months, amount in added:
+        if amount:
+            amounts[months] = amounts.get(months, 0) + amount
+    return tuple(sorted(amounts.items()))
+
+
+def _capped(carried: Carried, rollover: Rollover | None) -> Carried:
+    """Return as much of the carried amounts as a rollover allows."""
+    most = limits.VALUE_MAX
+    if rollover is not None and rollover.max is not None:
+        most = min(rollover.max, most)
+    return _without_first(carried, max(total(carried) - most, 0))
