@@ -10,7 +10,7 @@ from tallymark import Allowance, Draw, Event, Feature, Plan
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.ledger import Ledger
+from tallymark_store.ledger import draws
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
 
@@ -52,7 +52,7 @@ def with_event(rows, ledger, event, append_ns):
 
 async def check_import(site, monkeypatch, events):
     """Send events of past months, and compare the usage rows that their record leaves."""
-    draw, compared = Ledger._draw, []
+    draw, compared = draws.draw, []
 
     def comparing(ledger, *args):
         expected = {account: rows_of(ledger, account) for account in {event.account_id for event in events}}
@@ -62,7 +62,7 @@ async def check_import(site, monkeypatch, events):
         compared.append(({account: rows_of(ledger, account) for account in expected}, expected))
 
     with monkeypatch.context() as patch:
-        patch.setattr(Ledger, "_draw", comparing)
+        patch.setattr(draws, "draw", comparing)
         await site.client.ingest(events)
     [(found, expected)] = compared
     assert found == expected
@@ -126,7 +126,7 @@ async def test_an_import_needs_python_only_once_for_each_account_whose_plan_has_
     for account in range(3):
         await site.client.subscribe(account, "pro", quantity=2, when=at(1, 1) - 1_000 * DAY)
     await site.client.ingest([Event(account, "calls", 1) for account in range(10)])
-    needs = counted(monkeypatch, Ledger, "_serve_need")
+    needs = counted(monkeypatch, draws, "_serve_need")
     times = [at(1, 1) - 31 * number * DAY for number in range(90)]
     await site.client.ingest([Event(account, "calls", 101, one) for one in times for account in range(30)])
     assert len(needs) < 15  # the features' terms, three outlines, and room

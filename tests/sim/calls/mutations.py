@@ -17,7 +17,7 @@ from tallymark_ingest import gateway, load_versions
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.ledger import Ledger, state, usage_rows
+from tallymark_store.ledger import Ledger, draws, state, usage_rows
 from tallymark_store.ledger.postings import Postings
 from tallymark_store.ledger.tables import Tables
 from tallymark_store.partition.judged_state import JudgedState
@@ -125,12 +125,12 @@ def _keep_lost_months() -> list[Patch]:
 
 
 def _arm_by_voids() -> list[Patch]:
-    original = Ledger._review
+    original = draws.review
 
-    def review(self: Ledger, *arguments: Any, **_: Any) -> None:
-        original(self, *arguments, arms=True)
+    def review(*arguments: Any, **_: Any) -> None:
+        original(*arguments, arms=True)
 
-    return [(Ledger, "_review", review)]
+    return [(draws, "review", review)]
 
 
 def _wait_for_an_event() -> list[Patch]:

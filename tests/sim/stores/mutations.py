@@ -22,7 +22,7 @@ from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.fold import Fold
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.unit_files import SpilledFiles
-from tallymark_store.ledger import Ledger
+from tallymark_store.ledger import Ledger, draws
 from tallymark_store.ledger.reservations import Reservations
 from tallymark_store.ledger.tables import Tables
 from tallymark_store.partition import judge
@@ -555,12 +555,12 @@ def checkpoint_draws_ahead() -> list[Patch]:
 
 @_mutation("refused events use grants up", "kill")
 def draw_for_refused_events() -> list[Patch]:
-    whole = Ledger._draw
+    whole = draws.draw
 
-    def draw(self: Ledger, data: Any, columns: Any, slots: Any, _verdicts: Any, *where: Any) -> None:
-        whole(self, data, columns, slots, None, *where)
+    def draw(ledger: Ledger, data: Any, columns: Any, slots: Any, _verdicts: Any, *where: Any) -> None:
+        whole(ledger, data, columns, slots, None, *where)
 
-    return [(Ledger, "_draw", draw)]
+    return [(draws, "draw", draw)]
 
 
 @_mutation("a new leader lacks what the end of its log has used up", "kill", "freeze", "end_lease", chunks=80)

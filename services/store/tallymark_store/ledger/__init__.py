@@ -7,7 +7,9 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
 
     rules              subscriptions, terms, allowances and rollover, without the log: start here
     records            the content of LEDGER records; `billing_changes`, `subscription_changes` and `reviews` make them
-    state              `Ledger`: applies the log's records
+    state              `Ledger`: holds all of this, and hands each log record to the module that applies it
+    batches            applies event batches: `voids`, then `grant_changes` and `draws` in the events' order
+    subscription_records, billing_records    apply the LEDGER records of subscriptions and of billing days
     metric_uses        which metrics draw on features
     tables             the rows that the core updates, and rolling updates back
     feature_rows       the features as rows for the core; `draw_tables` holds what events cost
@@ -27,6 +29,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
 """
 
 from tallymark_store.ledger.checkpoint_parts import ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.ledger.state import Ledger, key_of
+from tallymark_store.ledger.grant_events import key_of
+from tallymark_store.ledger.state import Ledger
 
 __all__ = ["Ledger", "key_of", "ledger_digest", "ledger_parts", "restored_ledger"]

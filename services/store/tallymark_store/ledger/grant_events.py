@@ -9,7 +9,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
+from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, property_numbers, property_set_at
 from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
@@ -93,3 +95,10 @@ def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int
     pattern["expires_ns"] = TIME_END_NS if terms.expires_ns is None else terms.expires_ns
     pattern["window_start"], pattern["window_end"] = window.start_ns, window.end_ns
     return True
+
+
+def key_of(account: int, uid: int, identifier: bytes) -> npt.NDArray[np.uint64]:
+    """Return the key of the id of an account's grant or reservation; `uid` is the feature's."""
+    key = np.zeros(2, np.uint64)
+    core.blake2b_128(account, uid, identifier, len(identifier), key)
+    return key

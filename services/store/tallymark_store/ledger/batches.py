@@ -1,0 +1,99 @@
+"""Applies an event batch to a ledger: first its voids, then its grants and its usage in their order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from tallymark_protocol.chunks.layout import CHUNK_ENTRY
+from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS, parse_properties
+from tallymark_protocol.chunks.single_events import read_event
+from tallymark_protocol.definitions.features import ended_by
+from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK
+from tallymark_store.ledger import draws, grant_changes, voids
+from tallymark_store.ledger.arrays import Bytes, Ints
+from tallymark_store.ledger.grant_events import GrantEvents, key_of
+from tallymark_store.ledger.postings import PRODUCER
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+def take_batch(
+    ledger: Ledger,
+    data: Bytes,
+    columns: Ints,
+    schemas: SchemaTable,
+    verdicts: Bytes | None,
+    base_offset: int,
+    append_ns: int,
+    *,
+    version: int,
+) -> None:
+    """Do the work of `Ledger.take`."""
+    slots = schemas.metrics_of(data, columns).slots
+    ledger.urgent = {}
+    has_draws, has_voids, has_grants, posts, _ = ledger.payload_uses(schemas, slots)
+    if posts and verdicts is None:
+        producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
+        if producer == PRODUCER:
+            ledger.postings.note_posted(base_offset, sequence)
+    gives_back, is_exact = version >= GIVING_BACK, version >= EXACT_GIVING_BACK
+    has_voids &= gives_back
+    if not has_draws and not has_grants and not has_voids:
+        return
+    ledger.feature_rows.move_to(append_ns)
+    kept = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
+    if kept is not None:
+        # First: an event that is amended in this record may use what it gives back.
+        voids.take_voids(
+            ledger, data, columns, schemas, slots, verdicts, kept, base_offset, append_ns, is_exact=is_exact
+        )
+    found = (
+        ledger.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
+        if has_grants
+        else None
+    )
+    if has_draws and ledger.caps is not None:
+        settled = _settled(ledger, data, columns, found) if found is not None and ledger.reservations else ()
+        ledger.caps.count(data, columns, slots, verdicts, base_offset, append_ns, settled)
+    done = 0
+    if found is not None:
+        first = 0
+        while first < len(found.events):
+            event = int(found.events[first])
+            if has_draws:
+                draws.draw(ledger, data, columns, slots, verdicts, kept, done, event, base_offset, append_ns)
+                done = event + 1
+            if found.pattern_of[first] < 0:
+                single = read_event(data, columns, event)
+                place = int(found.places[first])
+                grant_changes.take_other(ledger, single, place, base_offset, append_ns, is_exact=is_exact)
+                first += 1
+                continue
+            end = first + 1 if has_draws else found.run_from(first)
+            grant_changes.make_grants(ledger, data, columns, found, first, end, base_offset, append_ns)
+            first = end
+    if has_draws:
+        draws.draw(
+            ledger, data, columns, slots, verdicts, kept, done, int(columns[C_EVENTS]), base_offset, append_ns
+        )
+
+
+def _settled(
+    ledger: Ledger, data: Bytes, columns: Ints, found: GrantEvents
+) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the ranges of a payload's events that settle a reservation with properties, each with these properties."""
+    first = -1
+    for at in np.flatnonzero(found.pattern_of < 0).tolist():
+        position, place = int(found.events[at]), int(found.places[at])
+        event = read_event(data, columns, position)
+        properties = parse_properties(event.properties)
+        if first >= 0 and (ended := ended_by(properties)):
+            key = key_of(event.account, ledger.features[place].uid, ended).tobytes()
+            if (held := ledger.reservations.of(event.account, place).get(key)) and held.properties:
+                yield first, position, held.properties
+        first = position if "used" in properties else -1

@@ -1,0 +1,70 @@
+"""Applies the records of subscriptions to a ledger: the timelines, and the rows of plan grants."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tallymark_core.library import core
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_store.ledger import billing_records, draws
+from tallymark_store.ledger.plan_rows import PlanRows, same_rows
+from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
+from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
+from tallymark_store.ledger.subscriptions import phases_from
+from tallymark_store.ledger.windows import GrantWindows
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int, append_ns: int) -> None:
+    """Take the record at an offset that changes subscriptions."""
+    ledger.urgent = {}
+    if record.billing is not None:
+        billing_records.set_billing(ledger, record.billing, offset, append_ns)
+    if record.plan is not None:
+        ledger.subscriptions.add_plan(record.plan, offset)
+    plans = ledger.subscriptions.plans
+    for change in record.changes:
+        if any(phase.plan and (phase.plan, phase.version) not in plans for phase in change.phases):
+            raise RemoteProtocolError(
+                f"the subscription at offset {offset} names a plan that isn't in the log"
+            )
+        account, group = change.account, change.group
+        before = ledger.subscriptions.of(account).get(group, ())
+        phases = [*phases_from(before, change.from_ns - 1), *change.phases]
+        uids = sorted({uid for phase in phases for uid in features_of(phase, plans)})
+        places = [
+            place for place in map(ledger.place_of, uids) if place >= 0 and not ledger.features[place].deleted
+        ]
+        for place in places:
+            draws.review(ledger, [account], place, offset, append_ns)
+        ledger.subscriptions.change(change, offset)
+        ledger.follow_caps(account, ledger.subscriptions.capped)
+        after = ledger.subscriptions.of(account)[group]
+        for place in places:
+            old, new = (
+                grants_of_group(group, one, plans, ledger.features[place].uid) for one in (before, after)
+            )
+            if old != new:
+                _follow_plans(ledger, change, place, old, new, offset, append_ns)
+
+
+def _follow_plans(
+    ledger: Ledger,
+    change: TimelineChange,
+    place: int,
+    old: list[PlanGrant],
+    new: list[PlanGrant],
+    offset: int,
+    append_ns: int,
+) -> None:
+    """Change an account's plan grants of a feature. A recount is due unless only their terms change, from now on."""
+    account, tables = change.account, ledger.tables
+    PlanRows(tables, ledger.notes, account, place, offset).follow(
+        old, new, change.from_ns, GrantWindows(ledger.features[place])
+    )
+    is_backdated = change.from_ns < append_ns and place in ledger.versions.beginnings
+    if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, place)):
+        ledger.make_stale(core.first_grant(tables.native, account, place), offset)
+    draws.review(ledger, [account], place, offset, append_ns)
