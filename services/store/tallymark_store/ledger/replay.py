@@ -46,6 +46,17 @@ class Replay(NamedTuple):
     work: int  # grows as the time that the replay has taken: about one for each row and each window
 
 
+class Use(NamedTuple):
+    """The usage of one interval, and the grants that have covered it."""
+
+    time_ns: int
+    month_end_ns: int  # of the account's month that has the usage; 0: no month has it
+    in_force: list[Source]
+    covered: list[tuple[Source, int]]
+    over: int
+    hard: int  # the part of `over` that came under a hard limit
+
+
 class _Month(msgspec.Struct):
     end_ns: int
     included: int = 0
@@ -93,6 +104,11 @@ def kept_usage(ledger: Ledger, account: int, place: int, key: int) -> int:
     return _Replayer(ledger, account, place, gives_up=True).kept_usage(key)
 
 
+def uses_of(ledger: Ledger, account: int, place: int) -> list[Use]:
+    """Return an account's usage of a feature in the order of time. The account has a grant, or usage."""
+    return _Replayer(ledger, account, place, gives_up=True).uses()
+
+
 class _Replayer:
     def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
         self._ledger, self._account, self._place = ledger, account, place
@@ -117,6 +133,7 @@ class _Replayer:
         self._postings: Sums[int] = Sums()  # changes of overage, by event time
         self._result: list[UsageRow] = []
         self._unmeasured: list[Period] = []
+        self._uses: list[Use] = []
 
     def run(self, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int) -> Replay:
         """Replay the rows, and return what changes."""
@@ -148,6 +165,11 @@ class _Replayer:
         self._replay(())
         source = next(one for one in self._terms.sources if one.offset == key)
         return self._terms.counter(source, source.starts_ns).kept
+
+    def uses(self) -> list[Use]:
+        """Replay the rows, and return what each interval has drawn."""
+        self._replay(())
+        return self._uses
 
     def _replay(self, measured: Sequence[UsageRow]) -> None:
         """Replay the rows, one interval after the other."""
@@ -219,19 +241,22 @@ class _Replayer:
         windows.sort(key=lambda one: (min(one[1].end_ns, one[2].expires_ns), one[0].starts_ns, one[0].offset))
         if cost < 0:
             return _give_back([counter for _, counter, _ in windows], -cost, month)
-        over = cost
+        over, covered = cost, []
         for source, counter, _ in windows:
             amount = source.amount_in(counter, time_ns)
             part = over if amount == UNLIMITED else min(over, max(amount - counter.used, 0))
             counter.used += part
             over -= part
+            covered.append((source, part))
         if over and windows:
             # Overage stays with a recurring grant rather than another, and then with a soft one.
             keeper = min(windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[2].overage_max))
             keeper[1].beyond += over
         month.included += cost - over
         month.over += over
-        month.hard += 0 if any(one.overage_max for _, _, one in windows) else over
+        hard = 0 if any(one.overage_max for _, _, one in windows) else over
+        month.hard += hard
+        self._uses.append(Use(time_ns, month.end_ns, sources, covered, over, hard))
         return over
 
     # ------------------------------------------------------------ the result
