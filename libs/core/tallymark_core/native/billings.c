@@ -1,4 +1,4 @@
-/* The billing days of accounts, and their months. `periods/account_months.py` and `periods/boundaries.py` have the same rules for Python. */
+/* The billing days of accounts, and their months. `periods/account_months.py` and `periods/anchors.py` have the same rules for Python. */
 #include "billings.h"
 
 #include "hash_index.h"
@@ -113,23 +113,28 @@ static int64_t day_in(int64_t month, int64_t day) {
     return min_i64(first_day(month) + day, first_day(month + 1)) - 1;
 }
 
-/* Return the period of `length` months from a day of the calendar on that has an instant. Years begin in January. */
-static tm_interval months_from(zone_table zone, int64_t day, int64_t length, int64_t time) {
-    int64_t seconds = floor_divide(time, SECOND_NS);
-    int64_t month = ((int64_t)1970 * 12 + seconds / MEAN_MONTH_S + 1) / length * length;
-    while (day_start(zone, day_in(month, day)) > seconds) month -= length;
-    while (day_start(zone, day_in(month + length, day)) <= seconds) month += length;
-    return (tm_interval){
-        day_start(zone, day_in(month, day)) * SECOND_NS, instant_of(day_start(zone, day_in(month + length, day)), 0)};
+/* Return the instant at which the clock first shows a day of a month, and a time of day. */
+static int64_t start_in(zone_table zone, int64_t month, int64_t day, int64_t clock_ns) {
+    return instant_of(shown_from(zone, day_in(month, day) * DAY_S + clock_ns / SECOND_NS), clock_ns % SECOND_NS);
+}
+
+/* Return the period of `length` months from a day and a time of day on that has an instant. Years begin in January. */
+static tm_interval months_from(zone_table zone, int64_t day, int64_t clock_ns, int64_t length, int64_t time) {
+    int64_t month = ((int64_t)1970 * 12 + floor_divide(time, SECOND_NS) / MEAN_MONTH_S + 1) / length * length;
+    time = min_i64(time, TIME_END - 1);
+    while (start_in(zone, month, day, clock_ns) > time) month -= length;
+    while (start_in(zone, month + length, day, clock_ns) <= time) month += length;
+    return (tm_interval){start_in(zone, month, day, clock_ns), start_in(zone, month + length, day, clock_ns)};
 }
 
 tm_interval local_months(const int64_t *table, int64_t time, bool is_year) {
-    return months_from(zone_of(table), 1, is_year ? 12 : 1, time);
+    return months_from(zone_of(table), 1, 0, is_year ? 12 : 1, time);
 }
 
 /* Return the month of a billing that has an instant. */
 static tm_interval cycle_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
-    return months_from(zone_of(billings->zones + billings->zone_starts[billing->zone]), billing->day, 1, time);
+    zone_table zone = zone_of(billings->zones + billings->zone_starts[billing->zone]);
+    return months_from(zone, billing->day, billing->clock_ns, 1, time);
 }
 
 /* Return when a window begins, of windows that count from 0 at an anchor. */
@@ -179,9 +184,10 @@ static tm_interval month_of_row(const tm_billings *billings, int64_t row, int64_
     const tm_billing *billing = &billings->rows[row];
     tm_interval month = cycle_of(billings, billing, time), first = cycle_of(billings, billing, billing->from_ns);
     int64_t next, before = row_at(billings, billing->account, billing->from_ns - 1, row, &next);
-    /* Where only the zone has changed, the hours until the day begins there are no month of their own. */
-    bool is_same_day = before >= 0 && billings->rows[before].day == billing->day;
-    if (is_same_day && first.end - billing->from_ns < MARGIN_NS && month.start <= first.end && first.end < TIME_END)
+    /* The hours until the same day begins in another zone, or until a time of day, are no month of their own. */
+    int64_t joined_ns = billing->clock_ns ? DAY_S * SECOND_NS : 0;
+    if (before >= 0 && billings->rows[before].day == billing->day) joined_ns = MARGIN_NS;
+    if (before >= 0 && first.end - billing->from_ns < joined_ns && month.start <= first.end && first.end < TIME_END)
         return (tm_interval){billing->from_ns, cycle_of(billings, billing, first.end).end};
     return (tm_interval){max_i64(month.start, billing->from_ns), month.end};
 }

@@ -545,14 +545,15 @@ typedef struct {
 
 /* ---------------------------------------------------------------- the months of accounts: billings.c */
 
-/* A billing day and a time zone of an account, from an instant on. */
+/* A billing day, a time of day and a time zone of an account, from an instant on. */
 typedef struct {
     uint64_t account;
     int64_t offset; /* of the record that has set them */
     int64_t from_ns;
     uint32_t zone; /* its place among the partition's zones */
     uint32_t day;
-    int64_t set_ns; /* as in Python's `Billing`; -1: the record is from before rules 12 */
+    int64_t set_ns;   /* as in Python's `Billing`; -1: the record is from before rules 12 */
+    int64_t clock_ns; /* the time of day at which its months begin */
 } tm_billing;
 
 typedef struct {

@@ -1,6 +1,6 @@
 """Computes an account's billing months: from one billing day to the next, in the account's time zone. Pure.
 
-An account has a sequence of **billings**, each a billing day and a time zone. The first billing cuts short the running period of the
+An account has a sequence of **billings**, each a billing day, a time of day and a time zone. The first billing cuts short the running period of the
 **base**, which is the metric's or the feature's calendar. Each later billing starts either where a month of the previous billing
 ends, or within that month, which it cuts short: a **restart**. An account's billing months therefore have no gaps or overlaps, and
 no change affects a month that has ended.
@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
 from tallymark_protocol.model import MetricSchema, PeriodType
+from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import (
     ALL_TIME,
     DAY_NS,
-    cycle_of,
     date_of,
     day_of,
     month_of,
@@ -37,7 +37,7 @@ _MONTHLY: Final = frozenset({PeriodType.FIXED_30_DAYS, PeriodType.CALENDAR})
 
 
 class Billing(NamedTuple):
-    """A billing day and a time zone, from an instant on."""
+    """A billing day, a time of day and a time zone, from an instant on."""
 
     from_ns: int
     day: int  # 1 to 31; in a shorter month the last day
@@ -45,6 +45,12 @@ class Billing(NamedTuple):
     # When it was set, if the account had usage in its months by then; else 0. Months that begin earlier have no cells, and periods of the base
     # that were sealed by then stay so.
     set_ns: int = 0
+    clock_ns: int = 0  # the time of day at which its months begin, on the zone's clocks
+
+    @property
+    def anchor(self) -> Anchor:
+        """The day and the time at which its months begin."""
+        return Anchor(0, self.day, self.clock_ns, self.zone)
 
 
 class AccountMonths:
@@ -64,21 +70,29 @@ class AccountMonths:
         number = bisect_right(self._starts, time_ns) - 1
         if number < 0:
             return self.before_billings(base(time_ns))
-        month = self._month_of(number, time_ns)
-        return Period(month.start_ns, min([month.end_ns, *self._starts[number + 1 : number + 2]]))
+        month = self._whole_month(number, time_ns)
+        return Period(
+            max(month.start_ns, self._starts[number]),
+            min([month.end_ns, *self._starts[number + 1 : number + 2]]),
+        )
 
-    def _month_of(self, number: int, time_ns: int) -> Period:
-        from_ns, day, zone, _ = self.billings[number]
-        month, first = cycle_of(time_ns, day, zone), cycle_of(from_ns, day, zone)
-        # Where only the zone has changed, the hours until the day begins there are no month of their own.
-        if (
-            number
-            and self.billings[number - 1].day == day
-            and first.end_ns - from_ns < MARGIN_NS
-            and month.start_ns <= first.end_ns
-        ):
-            return Period(from_ns, cycle_of(first.end_ns, day, zone).end_ns)
-        return Period(max(month.start_ns, from_ns), month.end_ns)
+    def whole_month_at(self, time_ns: int, base: Base) -> Period:
+        """Return the month that has an instant, as it would be if no billing began or ended within it."""
+        number = bisect_right(self._starts, time_ns) - 1
+        return base(time_ns) if number < 0 else self._whole_month(number, time_ns)
+
+    def _whole_month(self, number: int, time_ns: int) -> Period:
+        billing = self.billings[number]
+        month = billing.anchor.period_at(time_ns)
+        if not number or month.start_ns - billing.from_ns >= MARGIN_NS:
+            return month
+        # The hours until the same day begins in another zone, or until a time of day, are no month of their own.
+        is_same_day = self.billings[number - 1].day == billing.day
+        joined_ns = MARGIN_NS if is_same_day else DAY_NS if billing.clock_ns else 0
+        first = billing.anchor.period_at(billing.from_ns)
+        if first.end_ns - billing.from_ns < joined_ns:
+            return Period(billing.from_ns, billing.anchor.period_at(first.end_ns).end_ns)
+        return month
 
     def period_at(self, schema: MetricSchema, zone: ZoneTable, time_ns: int) -> Period:
         """Return the account's billing period of a metric that has an instant."""

@@ -5,13 +5,22 @@ from __future__ import annotations
 import functools
 from typing import Final
 
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.bill_periods import line_ranges
+from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable, transitions
-from tallymark_store.calls.earlier_usage import may_have_usage, sealed_usage_until
+from tallymark_store.calls.bills.adjustments import last_closed
+from tallymark_store.calls.earlier_usage import fixed_usage_until, may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.fold.rules import BILLS
-from tallymark_store.ledger.billing_changes import billing_change
+from tallymark_store.fold.rules import BILLS, TERMS
+from tallymark_store.ledger.billing_changes import (
+    billing_change,
+    check_features,
+    next_microsecond,
+    running_month,
+)
 from tallymark_store.ledger.records import SetBilling
 from tallymark_store.partition.partition import Partition
 
@@ -30,34 +39,116 @@ def checked_billing(
     sealing_ns: int,
 ) -> SetBilling | None:
     """Return `billing_change`. Raises InvalidRequestError also where the billing day would move a closed or a sealed line."""
-    set_ns = -1
-    if partition.judged.rules.version >= BILLS:
-        from_ns = now_ns if since_ns is None else min(since_ns, now_ns)
-        set_ns = now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0
+    set_ns = _set_ns(partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns)
     change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
     if change is not None:
         _check_unclosed(partition, change, sealing_ns)
     return change
 
 
-def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
-    """Refuse a billing day that would move a closed or a sealed line, or the period of an adjustment. Raises InvalidRequestError."""
-    fold, account = partition.fold, change.account
-    if sealed_ns := sealed_usage_until(partition, account, change.from_ns, sealing_ns):
-        raise InvalidRequestError(
-            f"the account has sealed usage until {rfc3339(sealed_ns)}, which `since` would move: give a later date, or omit `since`"
+def subscription_billing(
+    partition: Partition,
+    reads: PartitionReads,
+    account: int,
+    *,
+    day: int,
+    clock_ns: int,
+    zone: ZoneTable,
+    from_ns: int,
+    restarts: bool,
+    now_ns: int,
+    sealing_ns: int,
+) -> SetBilling | None:
+    """Return the record that makes an account's months follow a subscription; None where they do already.
+
+    A first billing, or one that `restarts`, begins at `from_ns` or else as soon after it as the account's
+    bills allow: at once, at the latest. A restart reaches back no further than the running month. Any other
+    billing begins when the running month ends.
+
+    Raises:
+        InvalidRequestError: a feature would ignore the billing day.
+        UnavailableError: a store in the cluster would ignore the time of day.
+    """
+    ledger, at_once_ns = partition.judged.ledger, next_microsecond(now_ns)
+    months = ledger.billings.months_of(account)
+    set_ns = None
+    if months.billings:
+        last, running = months.billings[-1], running_month(months, now_ns)
+        is_same = last.anchor == Anchor(0, day, clock_ns, zone)
+        if not restarts:
+            if is_same:
+                return None
+            from_ns, set_ns = running.end_ns, last.set_ns
+        elif (is_same and from_ns <= last.from_ns <= max(from_ns, at_once_ns)) or any(
+            from_ns < one.from_ns <= now_ns and months.is_restart(one.from_ns) for one in months.billings[1:]
+        ):
+            return None  # a repeat, or a later restart has arrived first
+        elif is_same and max(from_ns, last.from_ns) <= running.start_ns:
+            return None
+        else:
+            from_ns = max(from_ns, min(running.start_ns, at_once_ns))
+    check_features(ledger)
+    if clock_ns and partition.judged.rules.version < TERMS:
+        raise UnavailableError("a store in the cluster doesn't support anchors yet: finish the upgrade")
+    if from_ns < at_once_ns:
+        from_ns = min(_earliest_start(partition, account, from_ns, now_ns, sealing_ns), at_once_ns)
+    if set_ns is None:
+        set_ns = _set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
+    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
+
+
+def _set_ns(partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int) -> int:
+    """Return `SetBilling.set_ns` of a billing that begins now or earlier."""
+    if partition.judged.rules.version < BILLS:
+        return -1
+    return now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0
+
+
+def _earliest_start(partition: Partition, account: int, from_ns: int, now_ns: int, sealing_ns: int) -> int:
+    """Return the first instant from `from_ns` on at which a billing moves nothing that is settled."""
+    while True:
+        until_ns = max(
+            _stored_until(partition, account, from_ns),
+            _closed_lines_until(partition, account),
+            sealed_usage_until(partition, account, from_ns, sealing_ns),
+            fixed_usage_until(partition, account, from_ns, now_ns, sealing_ns),
         )
-    if change.from_ns >= fold.bills.marks.until_ns:
-        return
+        if until_ns <= from_ns:
+            return from_ns
+        from_ns = next_microsecond(until_ns - 1)
+
+
+def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
+    """Refuse a billing day that would move a closed or a sealed line, or the period of an adjustment."""
+    advice = "which `since` would move: give a later date, or omit `since`"
+    if sealed_ns := sealed_usage_until(partition, change.account, change.from_ns, sealing_ns):
+        raise InvalidRequestError(f"the account has sealed usage until {rfc3339(sealed_ns)}, {advice}")
+    if change.from_ns < (closed_ns := _stored_until(partition, change.account, change.from_ns)):
+        raise InvalidRequestError(f"the account has a closed bill until {rfc3339(closed_ns)}, {advice}")
+
+
+def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
+    """Return the end of an account's last stored bill or adjusted line, if that may be after an instant."""
+    fold = partition.fold
+    if from_ns >= fold.bills.marks.until_ns:
+        return 0
     closed = fold.bills.closed
-    ends = [
+    ends: list[int] = [
         end_ns
         for month in closed.entries
         for end_ns in closed.between(month, account, account)["end_ns"].tolist()
     ]
     changes = [fold.corrections.adjustments[name][1].change for name in fold.bills.details]
-    ends += [one.end_ns for one in changes if one.account_id == account]
-    if change.from_ns < max(ends, default=0):
-        raise InvalidRequestError(
-            f"the account has a closed bill until {rfc3339(max(ends))}, which `since` would move: give a later date, or omit `since`"
-        )
+    return max([0, *ends, *(one.end_ns for one in changes if one.account_id == account)])
+
+
+def _closed_lines_until(partition: Partition, account: int) -> int:
+    """Return the end of an account's last closed bill, or of its last line: a metric's zone may be behind."""
+    months, schemas = partition.fold.billings.months_of(account), partition.fold.schemas
+    bill = last_closed(partition.fold, account, months)
+    if bill is None:
+        return 0
+    zones = [schemas.record(slot).zone for slot in range(schemas.count)]
+    zones += [record.zone for record in partition.judged.ledger.features]
+    lines = (line_ranges(months, bill, functools.partial(month_of, zone=zone), zone) for zone in zones)
+    return max([bill.end_ns, *(line.end_ns for ranges in lines for line in ranges)])

@@ -1,6 +1,6 @@
 """Checks whether an account already has usage in the billing months that a new billing day would create.
 
-The cells of those months would lack that usage.
+The cells of those months would lack that usage, and the ledger has to recount it.
 """
 
 from __future__ import annotations
@@ -8,13 +8,18 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_protocol import limits
+from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.account_totals import period_stats
+from tallymark_store.fold.rules import TERMS
+from tallymark_store.ledger.usage_rows import usage_rows
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.takes import raw_events_ns
 from tallymark_store.queries.raw_reads import Window
 
 _PERIODS_MAX: Final = 400  # of one metric, whose cells are read
+_RECOUNT_NS: Final = 300 * SECOND_NS  # left for the recount of a month, before its grace time ends
 
 
 def may_have_usage(
@@ -57,3 +62,34 @@ def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing
             if stats is not None and stats.count:
                 found = max(found, min(time_ns, open_ns))
     return found
+
+
+def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: int, sealing_ns: int) -> int:
+    """Return until when, after an instant, an account has used features so that no recount can move the usage.
+
+    That is usage of an opening balance, usage whose raw events are gone, and usage that would leave a sealed
+    month. Returns 0 for none.
+    """
+    ledger, schemas, found = partition.judged.ledger, partition.judged.schemas, [0]
+    ledger.learn(schemas)
+    for place, record in enumerate(ledger.features):
+        if record.deleted or (first := next(ledger.tables.chain(account, place), -1)) < 0:
+            continue
+        beginning = ledger.versions.beginnings.get(place)
+        if beginning is None or partition.judged.rules.version < TERMS:
+            found += [min(end_ns, now_ns + 1) for _, end_ns, *_ in ledger.months_of(first)]
+            continue
+        opened_ns = beginning.append_ns if beginning.has_opening else 0
+        found += [
+            min(end_ns, opened_ns) for end_ns in ledger.openings.of(account, place)[1]["end_ns"].tolist()
+        ]
+        kept_ns = max(raw_events_ns(ledger, schemas, place, now_ns), opened_ns)
+        slots = [slot for slot in map(schemas.slot_of_uid, record.metrics) if slot >= 0]
+        graces = [schemas.record(slot).schema.grace_seconds for slot in slots]
+        sealed_ns = max(
+            (sealing_ns - one * SECOND_NS + _RECOUNT_NS for one in graces if one is not None), default=0
+        )
+        for row in usage_rows(ledger.tables, first):
+            if row.cost:
+                found.append(row.last_ns + 1 if row.start_ns < kept_ns else min(row.last_ns + 1, sealed_ns))
+    return max(found) if max(found) > from_ns else 0

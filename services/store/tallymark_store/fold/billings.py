@@ -18,6 +18,7 @@ import numpy.typing as npt
 from tallymark_core.library import Structure, core
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Billing
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.fold.growing_arrays import Arena
@@ -26,10 +27,11 @@ from tallymark_store.fold.rules import LogRules
 
 Rows = npt.NDArray[Any]
 
-EARLIER_BILLING: Final = np.dtype(  # before rules 12
+_BEFORE_BILLS: Final = np.dtype(  # a row before rules 12
     [("account", "<u8"), ("offset", "<i8"), ("from_ns", "<i8"), ("zone", "<u4"), ("day", "<u4")]
 )
-BILLING: Final = np.dtype([*EARLIER_BILLING.descr, ("set_ns", "<i8")])
+_BEFORE_TERMS: Final = np.dtype([*_BEFORE_BILLS.descr, ("set_ns", "<i8")])  # before rules 13
+BILLING: Final = np.dtype([*_BEFORE_TERMS.descr, ("clock_ns", "<i8")])
 OWN_MONTH: Final = -(2**63)  # is added to the start of an own month's cell
 _ROWS_RESERVED: Final = 1 << 26
 _NO_ZONES: Final = (np.zeros(0, np.int64), np.zeros(0, np.int64))
@@ -132,7 +134,14 @@ class Billings:
         )
 
     def add(
-        self, offset: int, account: int, from_ns: int, day: int, zone: ZoneTable | int, set_ns: int
+        self,
+        offset: int,
+        account: int,
+        from_ns: int,
+        day: int,
+        zone: ZoneTable | int,
+        set_ns: int,
+        clock_ns: int = 0,
     ) -> None:
         """Take in the `SetBilling` at an offset. Raises RemoteProtocolError where it names a zone that the log lacks."""
         if isinstance(zone, ZoneTable):
@@ -142,7 +151,7 @@ class Billings:
             raise RemoteProtocolError(
                 f"the record at offset {offset} names a time zone that isn't in the log"
             )
-        self._extend(np.array([(account, offset, from_ns, zone, day, set_ns)], BILLING))
+        self._extend(np.array([(account, offset, from_ns, zone, day, set_ns, clock_ns)], BILLING))
 
     def _extend(self, rows: Rows) -> None:
         if self.native is None:
@@ -194,8 +203,9 @@ class Billings:
         """Return the parts of a checkpoint as of the folded offset; none where there is no row."""
         rows = self.rows[: self._below(applied)]
         zones = [(offset, zone) for offset, zone in self._zones if offset < applied]
-        if (rows["set_ns"] < 0).all():  # older releases read these
-            rows = rows[list(EARLIER_BILLING.names or ())].astype(EARLIER_BILLING)
+        if not rows["clock_ns"].any():  # older releases read these
+            earlier = _BEFORE_BILLS if (rows["set_ns"] < 0).all() else _BEFORE_TERMS
+            rows = rows[list(earlier.names or ())].astype(earlier)
         return (
             {"ledger.billings": rows.copy(), "ledger.zones": msgspec.msgpack.encode(zones)}
             if len(rows)
@@ -207,14 +217,16 @@ class Billings:
         if "ledger.billings" not in parts:
             return
         rows = np.asarray(parts["ledger.billings"])
-        if rows.dtype == EARLIER_BILLING:
+        if rows.dtype in {_BEFORE_BILLS, _BEFORE_TERMS}:
             earlier, rows = rows, np.zeros(len(rows), BILLING)
-            rows[list(EARLIER_BILLING.names or ())], rows["set_ns"] = earlier, -1
+            rows["set_ns"] = -1
+            rows[list(earlier.dtype.names or ())] = earlier
         self._zones = msgspec.msgpack.decode(bytes(parts["ledger.zones"]), type=list[tuple[int, ZoneTable]])
         if (
             rows.dtype != BILLING
             or (rows["zone"] >= len(self._zones)).any()
             or (rows["day"] - 1 >= CYCLE_DAY_MAX).any()
+            or (rows["clock_ns"] // DAY_NS).any()
             or any(zone.problem() for _, zone in self._zones)
         ):
             raise ValueError("the billing days don't fit their zones")
@@ -223,7 +235,9 @@ class Billings:
 
 def _months_of(rows: Rows, zones: list[tuple[int, ZoneTable]], upgraded_ns: int) -> AccountMonths:
     billings: list[Billing] = []
-    for _, _, from_ns, zone, day, set_ns in rows.tolist():
+    for _, _, from_ns, zone, day, set_ns, clock_ns in rows.tolist():
         billings = [one for one in billings if one.from_ns < from_ns]
-        billings.append(Billing(from_ns, day, zones[zone][1], upgraded_ns if set_ns < 0 else set_ns))
+        billings.append(
+            Billing(from_ns, day, zones[zone][1], upgraded_ns if set_ns < 0 else set_ns, clock_ns)
+        )
     return AccountMonths(billings)

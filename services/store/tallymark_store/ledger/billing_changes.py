@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.periods.boundaries import ALL_TIME, day_of
+from tallymark_protocol.periods.account_months import AccountMonths
+from tallymark_protocol.periods.boundaries import ALL_TIME, Period, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.first_billing import newest_month
 from tallymark_store.ledger.records import SetBilling
 
 _MICROSECOND: Final = 1_000
@@ -17,6 +17,23 @@ _MICROSECOND: Final = 1_000
 def next_microsecond(now_ns: int) -> int:
     """Return when a change takes effect at once: after every stored event, and at an instant that a datetime can hold."""
     return (now_ns // _MICROSECOND + 1) * _MICROSECOND
+
+
+def running_month(months: AccountMonths, now_ns: int) -> Period:
+    """Return the month that runs for an account with a billing day; its first month, until that begins."""
+    return months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME)
+
+
+def check_features(ledger: Ledger) -> None:
+    """Raise InvalidRequestError where a feature would ignore a billing day."""
+    for record in ledger.features:
+        if record.books is None and record.feature.draws and not record.deleted:
+            code = record.feature.code
+            raise InvalidRequestError(
+                f"the feature {code!r} was saved by a release without billing days: update it once, even with "
+                "unchanged settings",
+                details={"features": [code]},
+            )
 
 
 def billing_change(
@@ -31,24 +48,20 @@ def billing_change(
     """Return the record that gives an account a billing day and a zone; None where the account has them already.
 
     The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on, or at once if
-    `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier.
+    `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier. An account
+    that keeps its day keeps its time of day, unless `since_ns` begins a new month.
 
     Raises:
         InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
     """
-    for record in ledger.features:
-        if record.books is None and record.feature.draws and not record.deleted:
-            code = record.feature.code
-            raise InvalidRequestError(
-                f"the feature {code!r} was saved by a release without billing days: update it once, even with unchanged settings",
-                details={"features": [code]},
-            )
+    check_features(ledger)
     months = ledger.billings.months_of(account)
     last, at_once_ns = (
         months.billings[-1] if months.billings else None,
         next_microsecond(now_ns),
     )
     is_same = last is not None and (last.day, last.zone) == (day, zone)
+    clock_ns = 0
     is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns
     if last is None:
         from_ns = (
@@ -61,7 +74,9 @@ def billing_change(
     elif since_ns is None or (since_ns == months.billings[0].from_ns and (is_same or not is_today)):
         if is_same:
             return None
-        from_ns = months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME).end_ns
+        from_ns = running_month(months, now_ns).end_ns
+        present = months.billing_at(from_ns - 1)
+        clock_ns = next((one.clock_ns for one in (last, present) if one and one.day == day), 0)
         set_ns = set_ns if set_ns < 0 else last.set_ns
     elif not is_today:
         raise InvalidRequestError(
@@ -76,15 +91,14 @@ def billing_change(
         )
     else:
         from_ns = at_once_ns
-    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns)
+    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 
 def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
     """Return the code of a feature that an account has used in a month that ends after an instant; "" for none."""
     for place, record in enumerate(ledger.features):
         first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
-        month = -1 if first < 0 else newest_month(ledger.tables, first)
-        if month >= 0 and ledger.tables.months[month]["end_ns"] > since_ns:
+        if first >= 0 and any(end_ns > since_ns for _, end_ns, *_ in ledger.months_of(first)):
             return record.feature.code
     return ""
 

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int) -> None:
     """Give an account a billing day, and move its windows and months to that day."""
     account, is_first = change.account, not ledger.billings.rows_of(change.account)
-    ledger.billings.add(offset, account, change.from_ns, change.day, change.zone, change.set_ns)
+    ledger.billings.add(
+        offset, account, change.from_ns, change.day, change.zone, change.set_ns, change.clock_ns
+    )
     ledger.urgent = {}
     if ledger.features:
         ledger.tables.use(billings=ledger.billings.native)

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_store.ledger.tables import Tables
+from tallymark_store.ledger.tables import HARD, Tables
 from tallymark_store.ledger.windows import GrantWindows, Windows
-
-
-def newest_month(tables: Tables, first: int) -> int:
-    """Return the row of the newest month of the chain that a grant begins; -1 where it has none."""
-    return int(tables.annexes[first]["month"]) - 1
 
 
 def move_to_billing(
@@ -17,7 +12,7 @@ def move_to_billing(
 ) -> None:
     """End an account's running month, and its unused daily and monthly windows, where its first billing begins.
 
-    A window that was drawn on keeps its end.
+    A window that was drawn on keeps its end. Later calendar months are emptied: a recount has to follow.
 
     Args:
         tables: of the ledger.
@@ -26,9 +21,7 @@ def move_to_billing(
         from_ns: when the billing begins.
         offset: of its record.
     """
-    month = newest_month(tables, rows[0])
-    if month >= 0 and tables.months[month]["end_ns"] > from_ns:
-        tables.keep_month(offset, month)["end_ns"] = from_ns
+    _cut_months(tables, rows[0], from_ns, offset)
     for row in rows:
         grant = tables.grant(row)
         if windows.every_of(grant) in {"day", "month"} and windows.has_same_rule(grant):
@@ -36,6 +29,18 @@ def move_to_billing(
             cut = _cut(stored, from_ns, int(grant["starts_ns"]))
             if cut != stored:
                 windows.write(tables.keep_grant(offset, row), cut)
+
+
+def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
+    row = int(tables.annexes[first]["month"]) - 1
+    while row >= 0:
+        if tables.months[row]["end_ns"] > from_ns:
+            month = tables.keep_month(offset, row)
+            month["end_ns"] = from_ns
+            if month["start_ns"] >= from_ns:
+                for name in ("start_ns", "end_ns", "included", "over", HARD):
+                    month[name] = 0
+        row = int(tables.months[row]["next"]) - 1
 
 
 def _cut(stored: Windows, from_ns: int, starts_ns: int) -> Windows:

@@ -21,6 +21,7 @@ class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fiel
     day: int
     zone: ZoneTable | int  # the clock changes, or their place among those that the log has already
     set_ns: int = -1  # as in `Billing`; -1 before rules 12
+    clock_ns: int = 0  # as in `Billing`; 0 before rules 13
 
 
 class Review(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=True):

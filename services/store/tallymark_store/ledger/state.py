@@ -389,7 +389,8 @@ class Ledger:
         row = int(self.tables.annexes[first]["month"]) - 1
         while row >= 0:
             _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
-            yield start_ns, end_ns, number_of(included), number_of(over), hard
+            if start_ns < end_ns:  # else a billing day has replaced the month
+                yield start_ns, end_ns, number_of(included), number_of(over), hard
             row = following - 1
 
     @property

@@ -18,14 +18,16 @@ instants = st.builds(
     st.integers(0, 47),
     st.sampled_from([0, -1]),
 )
-settings = st.tuples(st.integers(1, 2), instants, st.sampled_from([1, 6, 17, 29, 31]), st.sampled_from(ZONES))
+clocks = st.sampled_from([0, 1, HOUR_NS // 2, 5 * HOUR_NS // 2, 14 * HOUR_NS + 1_000, DAY_NS - 1])
+days = st.sampled_from([1, 6, 17, 29, 31])
+settings = st.tuples(st.integers(1, 2), instants, days, clocks, st.sampled_from(ZONES))
 
 
 @given(st.lists(settings, min_size=1, max_size=5), st.lists(instants, max_size=8))
 def test_the_core_has_the_months_of_python(records, times):
     billings, bounds = Billings(7), np.zeros(2, np.int64)
-    for offset, (account, from_ns, day, zone) in enumerate(records):
-        billings.add(offset, account, from_ns, day, billings.zone_for_record(transitions(zone)), 0)
+    for offset, (account, from_ns, day, clock_ns, zone) in enumerate(records):
+        billings.add(offset, account, from_ns, day, billings.zone_for_record(transitions(zone)), 0, clock_ns)
         months = billings.months_of(account)
         for time_ns in [*times, from_ns, from_ns - 1]:
             is_own = core.own_month(billings.native, account, time_ns, bounds)

@@ -17,7 +17,7 @@ from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.ledger.billing_changes import billing_change
 from tallymark_store.ledger.notes import SealedMonth
-from tallymark_store.ledger.records import Recount
+from tallymark_store.ledger.records import Recount, SetBilling
 from tallymark_store.ledger.replay import replay
 from tallymark_store.ledger.usage_rows import UsageRow, usage_rows
 
@@ -233,6 +233,32 @@ def test_each_month_of_a_first_billing_has_a_whole_allowance(days):
     start_ns = run.ledger.month_of(1, 0, run.now).start_ns
     run.store(Event(1, "tokens", 40, start_ns - 1), Event(1, "tokens", 60, start_ns))
     assert (run.month(1, "last"), run.month(1, "current")) == ((80, 0), (100, 20))
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize("days", [0, 3, 45])
+def test_a_billing_that_is_dated_back_takes_the_usage_of_its_months(days, is_restart):
+    run, clock_ns = RecountedRun(1, Allowance(1_000)), 14 * HOUR
+    start_ns = (run.now // DAY + 2) * DAY + clock_ns
+    if is_restart:
+        run.write(SetBilling(1, run.now, day_of_month(run.now), UTC, 0))
+        days = min(days, 20)
+    for run.now in (start_ns - 1, start_ns, start_ns + days * DAY + 1):
+        run.send(1, 5)
+    run.write(SetBilling(1, start_ns, day_of_month(start_ns), UTC, run.now, clock_ns))
+    run.send(1, 1)
+    before, first, last = (
+        run.ledger.month_of(1, 0, one).start_ns for one in (start_ns - 1, start_ns, run.now)
+    )
+    expected = {first: (10, 0, 0), last: (12, 0, 0)} if days > 31 else {first: (22, 0, 0)}
+    assert (first, run.months(1)) == (start_ns, {before: (10, 0, 0), **expected})
+    run.post()
+    run.driver.sync()
+    run.driver.check_digests()
+
+
+def day_of_month(time_ns):
+    return from_ns(time_ns).day
 
 
 # ---------------------------------------------------------------- the opening balance
