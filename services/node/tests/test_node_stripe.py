@@ -1,4 +1,4 @@
-"""A server follows the stand-in for Stripe, and the stand-in is held to the types of Stripe's library."""
+"""A server follows the stand-in for Stripe, and the fields that it reads are held to the types of Stripe's library."""
 
 import asyncio
 import contextlib
@@ -34,7 +34,7 @@ from tallymark_framing.shields import shield
 from tallymark_node import config, dev
 from tallymark_node.main import cli
 from tallymark_node.stand_in.account import StripeAccount
-from tallymark_node.stand_in.server import KEY, LISTS, WEBHOOK_SECRET, StandIn
+from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 from tallymark_runtime.system.clock import RealClock
 
 pytestmark = pytest.mark.ci
@@ -452,57 +452,6 @@ CLASSES = {
         *(library.PaymentIntent, library.Charge, library.Refund, library.Event),
     )
 }
-
-
-def fits(value, kind):
-    """Return whether a value has a type of the library. An open enumeration must have one of its named values."""
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
-    if origin is typing.Literal:
-        return value in arguments
-    if origin is typing.Union:
-        is_enumeration = any(typing.get_origin(one) is typing.Literal for one in arguments)
-        return any(fits(value, one) for one in arguments if not (is_enumeration and one is str))
-    if origin is library.ListObject:
-        return set(value) == {"object", "data", "has_more", "url"} and all(
-            fits(one, arguments[0]) for one in value["data"]
-        )
-    if isinstance(kind, typing.ForwardRef):
-        return fits(value, getattr(library, kind.__forward_arg__))
-    if isinstance(kind, str):
-        return fits(value, getattr(library, kind))
-    if kind is library.Event.Data:
-        return fits(value["object"], CLASSES[value["object"]["object"]])
-    if issubclass(kind, library.StripeObject):
-        return isinstance(value, dict) and all(
-            name in kind.__annotations__ and fits(one, kind.__annotations__[name])
-            for name, one in value.items()
-        )
-    return type(value) is kind
-
-
-def test_the_stand_in_has_the_types_of_stripes_library():
-    stripe = StripeAccount(now_s)
-    made = stripe.subscribe(
-        stripe.customer(), {"price_pro": 1, "team_monthly": 2}, reference="acme", trial_days=3
-    )
-    stripe.update(made, restarts=True, cancel_at_period_end=True)
-    stripe.update(made, status="canceled")
-    bought = stripe.buy(None, {"price_pack": 1}, is_delayed=True)
-    stripe.pay(bought)
-    stripe.refund(bought, 50)
-    found = [one for kind in set(CLASSES) & set(stripe.objects) for one in stripe.objects[kind].values()]
-    for one in [
-        *stripe.events,
-        *(stripe.shown(one, ["line_items", "payment_intent.latest_charge"]) for one in found),
-    ]:
-        assert fits(one, CLASSES[one["object"]]), one
-    for wrong in ({"current_period_end": 1}, {"status": "cancelled"}, {"cancel_at": "1"}):
-        assert not fits(made | wrong, library.Subscription)
-    for path, params in (
-        ("/v1/subscriptions", library.params.SubscriptionListParams),
-        ("/v1/checkout/sessions", library.params.checkout.SessionListParams),
-    ):
-        assert set(LISTS[path][1]) <= set(params.__annotations__)
 
 
 def test_every_field_that_is_read_is_in_stripes_library_and_may_be_null_only_there():

@@ -1,71 +1,80 @@
-"""An account at Stripe, in memory: its subscriptions, checkouts and refunds, and the events about them.
+"""An account at Stripe, in memory: what its owner and its customers can do.
 
-Objects have a subset of Stripe's fields, which a test holds to the types of Stripe's library. Time moves nothing by itself: no
-period renews, and no trial ends. The behaviour follows https://docs.stripe.com/api/pagination,
-https://docs.stripe.com/expand, https://docs.stripe.com/billing/subscriptions/webhooks and
-https://docs.stripe.com/checkout/fulfillment.
+Time passes in `catch_up`, which every action calls first. Checkouts follow https://docs.stripe.com/checkout/fulfillment, and
+disputes https://docs.stripe.com/disputes/how-disputes-work.
 """
 
 from __future__ import annotations
 
-import calendar
-import copy
-import datetime as dt
-import itertools
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any
 
-Object = dict[str, Any]
+from tallymark_node.stand_in.cycles import DAY_S
+from tallymark_node.stand_in.cycles import month_after as _month_after
+from tallymark_node.stand_in.invoices import charge
+from tallymark_node.stand_in.meters import Meters
+from tallymark_node.stand_in.objects import Object, Objects, listed
+from tallymark_node.stand_in.prices import UNIT_AMOUNT, Prices
+from tallymark_node.stand_in.subscriptions import Subscriptions
 
-_UNIT_AMOUNT: Final = 1_000  # of every price, in cents
+__all__ = ["Object", "StripeAccount", "_month_after", "listed"]
 
 
-class StripeAccount:
-    """The objects of an account.
-
-    Args:
-        now_s: returns the time.
-        prefix: distinguishes the ids from those of an earlier run.
+class StripeAccount(Objects):
+    """The actions on an account. They name a price by its id, which starts with `price_`, or by its lookup key.
 
     Attributes:
-        objects: by their kind and their id, oldest first.
-        events: those that weren't delivered yet, oldest first.
+        meters: with the meter events that have arrived.
+        subscriptions: with the setting for failed payments.
+        invoices: with the billed usage, and the settings for the grace period and for retries.
     """
 
     def __init__(self, now_s: Callable[[], int], prefix: str = "") -> None:
-        kinds = ("customer", "subscription", "checkout.session", "payment_intent", "charge", "refund")
-        self.objects: dict[str, dict[str, Object]] = {kind: {} for kind in kinds}
-        self.events: list[Object] = []
-        self.now_s = now_s
-        self._ids = (f"{prefix}{number:08d}" for number in itertools.count(1))
+        super().__init__(now_s, prefix)
+        self.meters = Meters(self)
+        self._prices = Prices(self)
+        self.subscriptions = Subscriptions(self, self._prices, self.meters)
+        self.invoices = self.subscriptions.invoices
+
+    # ------------------------------------------------------------ the catalogue
 
     def customer(self, customer_id: str = "") -> str:
         """Create a customer, and return its id."""
-        customer_id = customer_id or f"cus_{next(self._ids)}"
-        self.objects["customer"][customer_id] = {"id": customer_id, "object": "customer"}
-        return customer_id
+        return str(self.new("customer", "cus", id=customer_id or self.new_id("cus"))["id"])
+
+    def price(
+        self, name: str, *, interval: str = "month", count: int = 1, meter: str | None = None
+    ) -> Object:
+        """Create a recurring price; with the event name of a `meter`, a metered one. Other prices are monthly and licensed."""
+        meter_id = meter and self.meters.create(meter)["id"]
+        return self._prices.create(name, interval=interval, count=count, meter=meter_id)
+
+    def transfer_lookup_key(self, key: str) -> Object:
+        """Move a lookup key to a new price, and return that price. Subscribers keep the former price, which has no key."""
+        self.catch_up()
+        return self._prices.transfer_lookup_key(key)
+
+    # ------------------------------------------------------------ subscriptions
 
     def subscribe(
-        self, customer: str, prices: Mapping[str, int], *, reference: str | None = None, trial_days: int = 0
+        self,
+        customer: str,
+        prices: Mapping[str, int],
+        *,
+        reference: str | None = None,
+        trial_days: int = 0,
+        anchor_s: int | None = None,
+        mode: str = "flexible",
     ) -> Object:
-        """Create a subscription to prices with their quantities; with a `reference`, through a checkout."""
-        now_s = self.now_s()
-        trial_end = now_s + trial_days * 86_400 if trial_days else None
-        made = self._new(
-            "subscription",
-            "sub",
-            customer=customer,
-            status="trialing" if trial_days else "active",
-            billing_cycle_anchor=trial_end or now_s,
-            billing_cycle_anchor_config=None,
-            cancel_at=None,
-            cancel_at_period_end=False,
-            trial_end=trial_end,
-        )
-        self._set_items(made, prices, now_s, trial_end or _month_after(now_s))
-        self._emit("customer.subscription.created", made)
-        if reference is not None:
-            lines = [self._line(price, quantity, "month") for price, quantity in prices.items()]
+        """Create a subscription to prices with their quantities; with a `reference`, through a checkout.
+
+        A future `anchor_s` ends a short first period. `mode` is the billing mode, "flexible" or "classic".
+        """
+        self.catch_up()
+        trial_end = self.time_s + trial_days * DAY_S if trial_days else None
+        made = self.subscriptions.create(customer, prices, trial_end=trial_end, anchor_s=anchor_s, mode=mode)
+        if reference is not None and made["status"] != "incomplete":
+            lines = [self._line(item["price"], item.get("quantity")) for item in made["items"]["data"]]
             status = "no_payment_required" if trial_days else "paid"
             self._checkout(customer, reference, lines, "subscription", status, subscription=made["id"])
         return made
@@ -78,21 +87,48 @@ class StripeAccount:
         restarts: bool = False,
         **fields: Any,
     ) -> None:
-        """Change a subscription's prices or fields. `restarts` resets its billing cycle anchor, and ends its trial."""
-        items, now_s = subscription["items"]["data"], self.now_s()
-        period = items[0]["current_period_start"], items[0]["current_period_end"]
-        if restarts:
-            period, subscription["billing_cycle_anchor"] = (now_s, _month_after(now_s)), now_s
-            if subscription["status"] == "trialing":
-                subscription |= {"status": "active", "trial_end": now_s}
-        self._set_items(
-            subscription, prices or {one["price"]["id"]: one["quantity"] for one in items}, *period
-        )
-        subscription |= fields
-        if "cancel_at_period_end" in fields or subscription["cancel_at_period_end"]:
-            subscription["cancel_at"] = period[1] if subscription["cancel_at_period_end"] else None
-        is_ended = subscription["status"] == "canceled"
-        self._emit(f"customer.subscription.{'deleted' if is_ended else 'updated'}", subscription)
+        """Change a subscription's prices or fields, such as `cancel_at_period_end`, `cancel_at` or `pause_collection`.
+
+        `restarts` resets the billing cycle anchor, and ends a trial. A test may also force a `status`.
+        """
+        self.catch_up()
+        if fields.get("status") == "canceled":
+            self.cancel(subscription)
+        else:
+            self.subscriptions.update(subscription, prices, restarts=restarts, fields=fields)
+
+    def cancel(self, subscription: Object, *, invoice_now: bool = False) -> None:
+        """End a subscription now. Only `invoice_now` bills the usage of its last period."""
+        self.catch_up()
+        self.subscriptions.cancel(subscription, invoice_reason="subscription_update" if invoice_now else None)
+
+    def schedule(
+        self, subscription: Object, prices: Mapping[str, int], *, start_s: int | None = None
+    ) -> Object:
+        """Schedule other prices, by default for the end of the longest running period. Return the schedule."""
+        self.catch_up()
+        return self.subscriptions.schedule(subscription, prices, start_s)
+
+    def release(self, subscription: Object) -> None:
+        """Drop a subscription's schedule."""
+        self.catch_up()
+        self.subscriptions.release(subscription)
+
+    def decline(self, customer: str) -> None:
+        """Let a customer's payments fail from now on."""
+        self.catch_up()
+        self.invoices.declined.add(customer)
+
+    def pay_invoices(self, customer: str) -> None:
+        """Let a customer's payments succeed again, and pay what it owes."""
+        self.catch_up()
+        self.invoices.pay_all(customer)
+
+    def _set_items(self, subscription: Object, prices: Mapping[str, int], start_s: int, end_s: int) -> None:
+        """Force a subscription's prices and period, without an event or an invoice."""
+        self.subscriptions.set_items(subscription, prices, start_s, end_s)
+
+    # ------------------------------------------------------------ single payments
 
     def buy(
         self,
@@ -103,87 +139,63 @@ class StripeAccount:
         is_delayed: bool = False,
     ) -> Object:
         """Complete a checkout of prices that are paid once. A delayed payment, such as a bank debit, waits for `pay`."""
-        charge = self._new(
-            "charge", "ch", amount=_UNIT_AMOUNT * sum(prices.values()), amount_refunded=0, customer=customer
-        )
-        payment = charge["payment_intent"] = self._new("payment_intent", "pi", latest_charge=charge["id"])[
-            "id"
-        ]
-        lines = [self._line(price, quantity, None) for price, quantity in prices.items()]
+        self.catch_up()
+        payment = charge(self, customer, UNIT_AMOUNT * sum(prices.values()))
+        lines = [self._line(self._prices.one_time(name), quantity) for name, quantity in prices.items()]
         status = "unpaid" if is_delayed else "paid"
-        return self._checkout(customer, reference, lines, "payment", status, payment_intent=payment)
+        return self._checkout(customer, reference, lines, "payment", status, payment_intent=payment["id"])
 
     def pay(self, checkout: Object) -> None:
         """Let a delayed payment succeed."""
+        self.catch_up()
         checkout["payment_status"] = "paid"
-        self._emit("checkout.session.async_payment_succeeded", checkout)
+        self.emit("checkout.session.async_payment_succeeded", checkout)
 
-    def refund(self, checkout: Object, percent: int = 100) -> None:
-        """Refund a part of a checkout's payment, or what is left of it."""
-        payment = self.objects["payment_intent"][checkout["payment_intent"]]
-        charge = self.objects["charge"][payment["latest_charge"]]
-        amount = min(charge["amount"] * percent // 100, charge["amount"] - charge["amount_refunded"])
-        charge["amount_refunded"] += amount
-        self._new(
+    def refund(self, bought: Object, percent: int = 100) -> None:
+        """Refund a part of the payment of a checkout or of a subscription's latest invoice, or what is left of it."""
+        self.catch_up()
+        paid = self._charge_of(bought)
+        amount = min(paid["amount"] * percent // 100, paid["amount"] - paid["amount_refunded"])
+        paid["amount_refunded"] += amount
+        self.new(
             "refund",
             "re",
             amount=amount,
             status="succeeded",
-            payment_intent=payment["id"],
-            charge=charge["id"],
+            payment_intent=paid["payment_intent"],
+            charge=paid["id"],
         )
-        self._emit("charge.refunded", charge)
+        self.emit("charge.refunded", paid)
 
-    def shown(self, found: Object, expanded: list[str]) -> Object:
-        """Return an object as a response has it: `line_items` only on request, and ids in place of unexpanded objects."""
-        shown = {name: value for name, value in found.items() if name != "line_items" or name in expanded}
-        for field, kind in (("payment_intent", "payment_intent"), ("latest_charge", "charge")):
-            below = [path.partition(".")[2] for path in expanded if path.partition(".")[0] == field]
-            if below and shown.get(field):
-                shown[field] = self.shown(self.objects[kind][shown[field]], below)
-        for field in {"items", "line_items"} & set(shown):
-            shown[field] = listed(
-                shown[field]["data"][:10], shown[field]["url"], len(shown[field]["data"]) > 10
-            )
-        return shown
-
-    def _new(self, kind: str, prefix: str, **fields: Any) -> Object:
-        made = {"id": f"{prefix}_{next(self._ids)}", "object": kind, "created": self.now_s(), **fields}
-        self.objects[kind][made["id"]] = made
+    def dispute(self, bought: Object) -> Object:
+        """Dispute the payment of a checkout or of a subscription's latest invoice. The subscription goes on."""
+        self.catch_up()
+        paid = self._charge_of(bought)
+        paid["disputed"] = True
+        links = {"charge": paid["id"], "payment_intent": paid["payment_intent"]}
+        made = self.new(
+            "dispute", "du", amount=paid["amount"], reason="fraudulent", status="needs_response", **links
+        )
+        self.emit("charge.dispute.created", made)
         return made
 
-    def _emit(self, kind: str, about: Object) -> None:
-        data = {"object": copy.deepcopy(self.shown(about, []))}
-        event_id = f"evt_{next(self._ids)}"
-        self.events.append(
-            {"id": event_id, "object": "event", "created": self.now_s(), "type": kind, "data": data}
-        )
+    def close_dispute(self, dispute: Object, *, is_won: bool) -> None:
+        """Decide a dispute for the account's owner, or for the customer."""
+        self.catch_up()
+        dispute["status"] = "won" if is_won else "lost"
+        self.emit("charge.dispute.closed", dispute)
 
-    def _set_items(self, subscription: Object, prices: Mapping[str, int], start_s: int, end_s: int) -> None:
-        period = {"current_period_start": start_s, "current_period_end": end_s}
-        items = [
-            {
-                **self._line(price, quantity, "month"),
-                "id": f"si_{next(self._ids)}",
-                "object": "subscription_item",
-                **period,
-            }
-            for price, quantity in prices.items()
-        ]
-        subscription["items"] = listed(items, f"/v1/subscription_items?subscription={subscription['id']}")
+    def _charge_of(self, bought: Object) -> Object:
+        payment = bought.get("payment_intent")
+        if bought["object"] == "subscription":
+            by_invoice = {one["invoice"]: one["payment"] for one in self.objects["invoice_payment"].values()}
+            payment = by_invoice.get(bought["latest_invoice"], {}).get("payment_intent")
+        if payment is None:
+            raise ValueError(f"{bought['id']} has no payment")
+        return self.objects["charge"][self.objects["payment_intent"][payment]["latest_charge"]]
 
-    def _line(self, name: str, quantity: int, interval: str | None) -> Object:
-        """Return a line item. A price's name is its id if it starts with `price_`, and else its lookup key."""
-        price = {
-            "id": name if name.startswith("price_") else f"price_of_{name}",
-            "object": "price",
-            "lookup_key": None if name.startswith("price_") else name,
-            "type": "recurring" if interval else "one_time",
-            "recurring": interval and {"interval": interval, "interval_count": 1, "usage_type": "licensed"},
-        }
-        if name.startswith("price_of_"):
-            price["lookup_key"] = name.removeprefix("price_of_")
-        return {"id": f"li_{next(self._ids)}", "object": "item", "price": price, "quantity": quantity}
+    def _line(self, price: Object, quantity: int | None) -> Object:
+        return {"id": self.new_id("li"), "object": "item", "price": price, "quantity": quantity}
 
     def _checkout(
         self,
@@ -195,26 +207,10 @@ class StripeAccount:
         **links: str,
     ) -> Object:
         fields = {"subscription": None, "payment_intent": None, **links}
-        made = self._new(
+        made = self.new(
             "checkout.session", "cs_test", mode=mode, status="complete", payment_status=paid, **fields
         )
         url = f"/v1/checkout/sessions/{made['id']}/line_items"
         made |= {"customer": customer, "client_reference_id": reference, "line_items": listed(lines, url)}
-        self._emit("checkout.session.completed", made)
+        self.emit("checkout.session.completed", made)
         return made
-
-
-def listed(data: list[Object], url: str, has_more: bool = False) -> Object:
-    """Return a list object."""
-    return {"object": "list", "data": data, "has_more": has_more, "url": url}
-
-
-def _month_after(time_s: int) -> int:
-    """Return the same time a month later, or on the last day of a shorter month."""
-    time = dt.datetime.fromtimestamp(time_s, dt.UTC)
-    year, month = time.year + time.month // 12, time.month % 12 + 1
-    return int(
-        time.replace(
-            year=year, month=month, day=min(time.day, calendar.monthrange(year, month)[1])
-        ).timestamp()
-    )

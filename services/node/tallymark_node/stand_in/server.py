@@ -1,9 +1,10 @@
-"""Serves a `StripeAccount` on loopback: the part of Stripe's API that Tallymark reads, and a few actions of a customer."""
+"""Serves a `StripeAccount` on loopback: Stripe's API, its webhooks, and a few actions of a customer."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime as dt
 import hmac
 import json
 from collections.abc import Awaitable, Callable, Mapping
@@ -12,37 +13,38 @@ from typing import Final
 import aiohttp
 from aiohttp import web
 
-from tallymark_node.stand_in.account import Object, StripeAccount, listed
-from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.periods.instants import to_ns
+from tallymark_node.stand_in.account import Object, StripeAccount
+from tallymark_node.stand_in.api import KEY, LISTS, Api
 from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
 from tallymark_runtime.system.clock import RealClock
 from tallymark_runtime.system.randomness import secret_bytes
 
-KEY: Final = "sk_test_stand_in"
+__all__ = ["KEY", "LISTS", "WEBHOOK_SECRET", "StandIn", "serve"]
+
 WEBHOOK_SECRET: Final = "whsec_stand_in"  # noqa: S105 - the stand-in's is public
 
-# By path: the kind of the listed objects, and the fields by which they can be filtered.
-LISTS: Final = {
-    "/v1/subscriptions": ("subscription", ("customer", "status")),
-    "/v1/checkout/sessions": ("checkout.session", ("customer", "status", "payment_intent")),
-    "/v1/refunds": ("refund", ()),
-}
-_PAGING: Final = ("limit", "starting_after", "created", "expand")
+_TICK_S: Final = 1.0  # between two looks at the clock
 
 
 class StandIn:
     """The HTTP side of an account. `start` it, `close` it.
 
-    Attributes:
-        url: where it listens.
+    Args:
+        account: its time must be the machine's plus `ahead_s` if the stand-in is to follow a test clock.
         webhook_url: where events go.
+        keeps_time: whether each request first calls `catch_up`. Otherwise a test decides when time passes.
+
+    Attributes:
+        api: counts the reads, and knows what the key may not read.
+        url: where it listens.
         ahead_s: by how much the account's time is ahead of the machine's, to follow the server's test clock.
         on_response: awaited between reading the objects and sending them, for tests that delay or fail a response.
     """
 
-    def __init__(self, account: StripeAccount, webhook_url: str = "") -> None:
+    def __init__(self, account: StripeAccount, webhook_url: str = "", *, keeps_time: bool = False) -> None:
         self.account = account
+        self.api = Api(account)
+        self.keeps_time = keeps_time
         self.url = ""
         self.webhook_url = webhook_url
         self.on_response: Callable[[web.BaseRequest], Awaitable[None]] | None = None
@@ -78,64 +80,37 @@ class StandIn:
         events, self.account.events = self.account.events, []
         return [(event["type"], await self.deliver(event)) for event in events]
 
-    async def _follow_test_clock(self) -> None:
-        with contextlib.suppress(aiohttp.ClientError, TimeoutError, InvalidRequestError):
+    async def catch_up(self) -> None:
+        """Ask the server for the time of its test clock, if it has one, and do what is due. The events then wait."""
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError, ValueError):
             async with self._session.options(self.webhook_url) as response:
                 if time := response.headers.get(TEST_CLOCK_HEADER):
-                    self.ahead_s = (to_ns(time) - RealClock().now_ns()) // 10**9
+                    ahead_s = int(
+                        (dt.datetime.fromisoformat(time).timestamp() - RealClock().now_ns() / 1e9) // 1
+                    )
+                    if ahead_s != self.ahead_s - 1:  # a slow response must not turn the time back
+                        self.ahead_s = ahead_s
+        self.account.catch_up()
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:
-        if request.method == "POST" and not request.path.startswith("/v1/"):
-            await self._follow_test_clock()
+        is_action = request.method == "POST" and not request.path.startswith("/v1/")
+        if is_action or self.keeps_time:
+            await self.catch_up()
+        if is_action:
             text = self._act(
                 request.path, {name: str(value) for name, value in (await request.post()).items()}
             )
             for kind, status in await self.deliver_all():
                 text += f"\nsent {kind}: {status or f'no response from {self.webhook_url}'}"
             return web.Response(text=f"{text}\n")
-        if request.headers.get("Authorization") != f"Bearer {KEY}":
-            raise _error(web.HTTPUnauthorized, "Invalid API Key provided")
-        response = web.json_response(self._read(request))
-        if self.on_response is not None:
+        body = (await request.read()).decode(errors="replace")
+        status, document = self.api.respond(
+            request.method, request.raw_path, request.headers.get("Authorization", ""), body
+        )
+        response = web.json_response(document, status=status)
+        if self.on_response is not None and status == 200:
             await self.on_response(request)
         return response
-
-    # ------------------------------------------------------------ Stripe's API
-
-    def _read(self, request: web.BaseRequest) -> Object:
-        path, query, objects = request.path, request.query, self.account.objects
-        expanded = [value for name, value in query.items() if name.startswith("expand[")]
-        checkout_id, _, below = path.removeprefix("/v1/checkout/sessions/").partition("/")
-        if request.method != "GET":
-            raise _error(web.HTTPNotFound, f"The stand-in has no {request.method} {path}")
-        if path in LISTS:
-            page = _page(self._matching(path, query), path, query)
-            inside = [name.removeprefix("data.") for name in expanded if name.startswith("data.")]
-            return page | {"data": [self.account.shown(one, inside) for one in page["data"]]}
-        if path == "/v1/subscription_items" and query.get("subscription") in objects["subscription"]:
-            return _page(objects["subscription"][query["subscription"]]["items"]["data"], path, query)
-        if (checkout := objects["checkout.session"].get(checkout_id)) and below in {"", "line_items"}:
-            return (
-                _page(checkout[below]["data"], path, query)
-                if below
-                else self.account.shown(checkout, expanded)
-            )
-        raise _error(web.HTTPNotFound, f"No such object: {path}")
-
-    def _matching(self, path: str, query: Mapping[str, str]) -> list[Object]:
-        kind, fields = LISTS[path]
-        for name in query:
-            if name.partition("[")[0] not in {*fields, *_PAGING}:
-                raise _error(web.HTTPBadRequest, f"Received unknown parameter: {name}")
-        if "customer" in query and query["customer"] not in self.account.objects["customer"]:
-            raise _error(web.HTTPBadRequest, f"No such customer: '{query['customer']}'")
-        found = list(reversed(self.account.objects[kind].values()))
-        for name in fields:
-            if query.get(name, "all") != "all":
-                found = [one for one in found if one[name] == query[name]]
-        if kind == "subscription" and "status" not in query:
-            found = [one for one in found if one["status"] != "canceled"]
-        return [one for one in found if one["created"] >= int(query.get("created[gte]", 0))]
 
     # ------------------------------------------------------------ what a customer does
 
@@ -180,28 +155,11 @@ _ACTIONS: Final = """Act as a customer. PRICE is one of a plan's stripe_prices:
 """
 
 
-def _page(found: list[Object], path: str, query: Mapping[str, str]) -> Object:
-    limit, after = int(query.get("limit", 10)), query.get("starting_after")
-    if not 1 <= limit <= 100:
-        raise _error(web.HTTPBadRequest, "The limit must be between 1 and 100")
-    # Ids ascend with time, and an object that has left the list still marks a place in it.
-    is_newest_first = path in LISTS
-    rest = [
-        one for one in found if after is None or (one["id"] < after if is_newest_first else one["id"] > after)
-    ]
-    return listed(rest[:limit], path, len(rest) > limit)
-
-
-def _error(kind: type[web.HTTPClientError], message: str) -> web.HTTPClientError:
-    body = {"error": {"type": "invalid_request_error", "message": message}}
-    return kind(text=json.dumps(body), content_type="application/json")
-
-
 async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None:
     """Run a stand-in until cancelled. Raises OSError if it can't listen."""
     clock = RealClock()
     account = StripeAccount(lambda: clock.now_ns() // 10**9 + stand_in.ahead_s, secret_bytes(4).hex())
-    stand_in: StandIn = StandIn(account, webhook_url)
+    stand_in: StandIn = StandIn(account, webhook_url, keeps_time=True)
     try:
         await stand_in.start(port)
         say(
@@ -209,6 +167,9 @@ async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None
             f"  export TALLYMARK_STRIPE_URL={stand_in.url} TALLYMARK_STRIPE_KEY={KEY} "
             f"TALLYMARK_STRIPE_WEBHOOK_SECRET={WEBHOOK_SECRET}\n{_ACTIONS.format(url=stand_in.url)}"
         )
-        await asyncio.Event().wait()
+        while True:
+            await asyncio.sleep(_TICK_S)
+            await stand_in.catch_up()
+            await stand_in.deliver_all()
     finally:
         await stand_in.close()

@@ -1,0 +1,35 @@
+"""The dates on which Stripe renews a price. Pure.
+
+From https://docs.stripe.com/billing/subscriptions/billing-cycle: periods count from the billing cycle anchor, in UTC. A month
+without the anchor's day uses its last day.
+"""
+
+from __future__ import annotations
+
+import calendar
+import datetime as dt
+import itertools
+from typing import Final
+
+HOUR_S: Final = 3_600
+DAY_S: Final = 24 * HOUR_S
+
+_DAYS: Final = {"day": 1, "week": 7}
+_MONTHS: Final = {"month": 1, "year": 12}
+
+
+def renewal_after(time_s: int, *, anchor_s: int, interval: str, count: int = 1) -> int:
+    """Return the first time after `time_s` that is a multiple of `count` intervals after the anchor."""
+    if interval in _DAYS:
+        renewals = itertools.count(anchor_s, _DAYS[interval] * count * DAY_S)
+        return next(one for one in renewals if one > time_s)
+    months = itertools.count(0, _MONTHS[interval] * count)
+    return next(one for number in months if (one := month_after(anchor_s, number)) > time_s)
+
+
+def month_after(time_s: int, months: int = 1) -> int:
+    """Return the same time some months later, or on the last day of a shorter month."""
+    time = dt.datetime.fromtimestamp(time_s, dt.UTC)
+    year, month = divmod(time.year * 12 + time.month - 1 + months, 12)
+    day = min(time.day, calendar.monthrange(year, month + 1)[1])
+    return int(time.replace(year=year, month=month + 1, day=day).timestamp())
