@@ -217,6 +217,7 @@ class Billing:
     FROM_NS: int
     ZONE: int
     SET_NS: int
+    CLOCK_NS: int
     WORDS: int
 
 class Moment:

@@ -77,7 +77,7 @@ async def test_a_take_waits_for_a_recount_that_has_given_way(site, monkeypatch):
     ledger = site.node._store.store.partitions[0].judged.ledger
     assert len(ledger.stale()) == 1
     assert [bool(await client.take("acme", "texts", value)) for value in (171, 170)] == [False, True]
-    assert (ledger.stale(), site.node._store.store.bookkeeper._overdue) == ([], {0: {}})
+    assert ledger.stale() == []
 
 
 async def test_days_of_late_events_read_no_row_twice(site, monkeypatch):

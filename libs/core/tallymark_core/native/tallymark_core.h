@@ -1248,6 +1248,9 @@ TM_QUICK bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t fe
 /* Add a cost, which may be below 0, to an account's usage rows, and make its recount due. Return as `tm_draw_cost` does. */
 TM_QUICK bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost,
     int64_t time, int64_t offset, int64_t append_ns);
+/* Return whether an event of a payload is of a chain whose recount is due. `features` go by the payload's metrics; -1: none. */
+TM_QUICK bool tm_meets_stale(
+    const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger);
 /* Make the recounts of the chains due that the grants `firsts[done:count]` begin. Return the place to go on with once there is room. */
 TM_LONG int64_t tm_make_stale(
     const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset);

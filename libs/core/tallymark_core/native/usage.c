@@ -152,6 +152,15 @@ void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first) {
     ledger->counters->has_stale = 1;
 }
 
+bool tm_meets_stale(const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger) {
+    for (int64_t i = 0; i < columns->events; i++) {
+        int64_t feature = features[metric_of(data, columns, i)];
+        int64_t first = feature < 0 ? -1 : tm_first_grant(ledger, account_of(data, columns, i), feature);
+        if (first >= 0 && ledger->annexes[first].history.is_stale) return true;
+    }
+    return false;
+}
+
 int64_t tm_make_stale(const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset) {
     for (; done < count && ledger->counters->changes < ledger->changes_room; done++)
         make_stale(ledger, offset, firsts[done]);

@@ -5,10 +5,9 @@ Each response reflects the end of the log, and is sent once the log is committed
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import random
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import Final
 
 import msgspec
@@ -16,7 +15,6 @@ import msgspec
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN
 from tallymark_protocol.errors import (
-    BackpressureError,
     ErrorCode,
     InvalidRequestError,
     NotFoundError,
@@ -73,7 +71,6 @@ from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that a list of all accounts with billing days may span
-_RECOUNT_S: Final = 1.0  # after which an answer has provisional balances
 
 
 class EntitlementCalls:
@@ -318,12 +315,7 @@ class EntitlementCalls:
     ) -> dict[str, EntitlementResult]:
         """Return an account's grants of some features, as of one instant."""
         places = {code: await self._place_of(partition, code) for code in codes}
-        if due := [
-            (account, place) for place in places.values() if partition.judged.ledger.is_stale(account, place)
-        ]:
-            with suppress(TimeoutError, BackpressureError):  # an application's request may be waiting
-                async with asyncio.timeout(_RECOUNT_S):
-                    await self._recounts.catch_up(partition, due)
+        await self._store.bookkeeper.wait_exact(partition, [(account, place) for place in places.values()])
         now_ns = self._now_ns(partition)
         return {code: self._entitlement(partition, account, place, now_ns) for code, place in places.items()}
 

@@ -34,6 +34,7 @@ class LedgerRecounts:
         self._tools = tools
         self._store = tools.store
         self._measuring: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
+        self._store.bookkeeper.catch_up = self.catch_up
 
     async def run(self) -> None:
         """Make a pass whenever a recount is due, until the store stops."""
@@ -71,8 +72,8 @@ class LedgerRecounts:
         *,
         gives_up: bool = False,
     ) -> Recounted:
-        if chains and self._store.appends.leading(partition.partition) is not partition:
-            raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
+        if chains:
+            self._store.bookkeeper.check_leading(partition)
         return self._store.bookkeeper.recount(
             partition, chains, measured, gives_up=gives_up, work=_WORK_A_TURN
         )

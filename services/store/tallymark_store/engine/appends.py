@@ -11,7 +11,8 @@ Read `Appends` from top to bottom, in the order in which its methods run:
     committed    the record is on a majority's disks: the gateway gets its response, and the events are folded (`fold_scheduler`)
 
 Many requests are in flight at once, and share one sync, one message per follower and one commit.
-A request blocks only on codes that the partition doesn't know, which are first read from the coordinator.
+A request blocks only on codes that the partition doesn't know, which are first read from the coordinator. Takes also
+wait for the recounts of their accounts.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ from tallymark_store.partition.derived_events import count_again
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array, as_columns
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
+from tallymark_store.partition.takes import chains_of, stale_chains
 from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
 
@@ -206,6 +208,12 @@ class Appends:
             self.run(self._resolve(request, partition, placed))
         elif request.kind == _LOOK_UPS:
             self._look_up(request, partition, placed)
+        elif (
+            request.kind == _TAKES
+            and (stale := stale_chains(ledger, schemas, *placed[:2], placed.metrics.slots))
+            and not self._store.bookkeeper.recount_briefly(partition, stale)
+        ):
+            self.run(self._after_recounts(request, partition, placed))
         else:
             self._judge(request, partition, placed._replace(second=known))
 
@@ -253,10 +261,6 @@ class Appends:
             raise BackpressureError(self._store.crowded, details={"retry_after_ms": _CROWDED_RETRY_MS})
         number = partition.partition
         header, payload = request.header, request.payload
-        if placed is not None and request.kind == _TAKES and not at_ns:
-            self._store.bookkeeper.catch_up_for_takes(
-                partition, placed.data, placed.columns, placed.metrics.slots
-            )
         # Judging first and finding no room then would mean to take every id out of the index again.
         n = 0 if placed is None else int(placed.columns[C_EVENTS])  # a fresh record has no verdicts
         most = batch_bytes_max(len(payload), n)
@@ -545,6 +549,16 @@ class Appends:
                         records.append_schema(leading, record)
                         if is_part(code):
                             records.append_whole(leading, record)
+            self._append(request, is_resolved=True)
+        except Exception as error:
+            self._refuse(request, error)
+
+    async def _after_recounts(self, request: AppendRequest, partition: Partition, placed: _Placed) -> None:
+        """Judge takes once the balances of all their accounts are exact."""
+        try:
+            ledger, schemas = partition.judged.ledger, partition.judged.schemas
+            chains = chains_of(ledger, schemas, *placed[:2], placed.metrics.slots)
+            await self._store.bookkeeper.wait_exact(partition, chains)
             self._append(request, is_resolved=True)
         except Exception as error:
             self._refuse(request, error)

@@ -10,16 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
-from tallymark_protocol.chunks.single_events import account_numbers
 from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric, overage_metric
-from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.ledger.postings import metric_keys
@@ -30,7 +29,7 @@ from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.posting_records import posting_record
-from tallymark_store.partition.prepared import Bytes, Ints, Prepared
+from tallymark_store.partition.prepared import Prepared
 from tallymark_store.wal import RecordKind, RecordMeta
 
 if TYPE_CHECKING:
@@ -46,6 +45,9 @@ _EARLY_MAX: Final = 50  # in that time
 _EARLY_WORK: Final = 2_000  # `Replay.work` of these recounts, in all partitions together
 _URGENT_MAX: Final = 200  # recounts right behind one record
 _URGENT_WORK: Final = 3_000  # `Replay.work` of these recounts: about a tenth of a second
+_BRIEF_WORK: Final = 300  # `Replay.work` of the recounts that a take or a check makes without giving way
+# The same in each attempt of `wait_exact`. It rises, since late events may arrive whenever a caller gives way.
+_ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
 
 Chain = tuple[int, int]  # an account, and the place of a feature
 
@@ -63,62 +65,85 @@ class LedgerKeeper:
 
     Attributes:
         recounts_due: is set when some account may be due for a recount.
+        catch_up: makes long recounts. `LedgerRecounts` puts its own here, which gives way and reads raw events.
     """
 
     def __init__(self, store: Store) -> None:
         self.recounts_due = asyncio.Event()
+        self.catch_up: Callable[[Partition, Sequence[Chain]], Awaitable[None]] = self._recount_at_once
         self._store = store
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
         self._early_work = 0  # of the recounts that late events have caused since the next field's instant
         self._early_since_s = -math.inf
-        # By partition and account, the places of features whose urgent recounts have given way to other callers.
-        self._overdue: dict[int, dict[int, set[int]]] = {}
+        self._rests: dict[Chain, float] = {}  # until when `wait_exact` begins no recount, on the loop's clock
 
     def post(self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False) -> None:
         """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
 
         `offset` is that of the record if it has events. A few of their accounts are recounted at once as well.
-        Recounts that would hold the loop for long are left to the background, or to `catch_up_for_takes`.
+        Recounts that would hold the loop for long are left to the background, or to `wait_exact`.
         """
         ledger = partition.judged.ledger
         urgent, ledger.urgent = list(islice(ledger.urgent, None if are_all_urgent else _URGENT_MAX)), {}
-        rest = urgent[:]
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
             urgent += self._early(partition, offset, urgent)
         try:
-            rest = self.recount(partition, urgent, work=_URGENT_WORK).rest
+            self.recount(partition, urgent, work=_URGENT_WORK)
         except TallymarkError as error:  # no room, no leadership, or a failed log
             _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
-        for account, place in rest:
-            self._overdue.setdefault(partition.partition, {}).setdefault(account, set()).add(place)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
 
-    def catch_up_for_takes(self, partition: Partition, data: Bytes, columns: Ints, slots: Ints) -> None:
-        """Write the overdue recounts that a payload of takes depends on. Raises TallymarkError."""
-        ledger, overdue = partition.judged.ledger, self._overdue.get(partition.partition)
-        if not overdue or not ledger.learn(partition.judged.schemas):
-            return
-        places = {
-            ledger.holder_of(slot) if (drawing := ledger.drawing(slot)) is None else drawing.place
-            for slot in slots.tolist()
-        }
-        accounts = sorted(overdue.keys() & set(account_numbers(data, columns).tolist()))
-        if chains := [
-            (account, place) for account in accounts for place in sorted(overdue[account] & places)
-        ]:
-            self.recount(partition, chains)
+    def recount_briefly(self, partition: Partition, chains: Sequence[Chain], work: int = _BRIEF_WORK) -> bool:
+        """Write the due recounts of some chains, if they need at most some work. Return whether none is due now.
 
-    def _forget(self, partition: Partition, chains: Iterable[Chain]) -> None:
-        """Note that some recounts aren't overdue."""
-        overdue = self._overdue.get(partition.partition, {})
-        for account, place in chains:
-            if account in overdue:
-                overdue[account].discard(place)
-                if not overdue[account]:
-                    del overdue[account]
+        Raises:
+            TallymarkError: there is no room, or no leadership.
+        """
+        ledger = partition.judged.ledger
+        due = [chain for chain in chains if ledger.is_stale(*chain)]
+        if not due:
+            return True
+        if any(total > work for total in accumulate(expected_work(ledger, *chain) for chain in due)):
+            return False
+        self.check_leading(partition)
+        self.recount(partition, due)
+        return not any(ledger.is_stale(*chain) for chain in due)
+
+    async def wait_exact(self, partition: Partition, chains: Sequence[Chain]) -> None:
+        """Wait until no recount of some chains is due. That holds until the caller's next `await`.
+
+        After a long recount, its chain rests for as long as the recount took. An account that makes recounts due
+        all the time therefore leaves half of the loop's time to the others.
+
+        Raises:
+            TallymarkError: there is no room or no leadership, or new recounts have kept becoming due.
+        """
+        ledger, loop = partition.judged.ledger, asyncio.get_running_loop()
+        for work in _ATTEMPT_WORKS:
+            if self.recount_briefly(partition, chains, work):
+                return
+            while due := [chain for chain in chains if ledger.is_stale(*chain)]:
+                if (rest_s := max(self._rests.get(chain, 0.0) for chain in due) - loop.time()) <= 0:
+                    break
+                await asyncio.sleep(rest_s)
+            began_s = loop.time()
+            await self.catch_up(partition, due)
+            now_s = loop.time()
+            self._rests = {chain: end_s for chain, end_s in self._rests.items() if end_s > now_s}
+            self._rests |= dict.fromkeys(due, now_s + min(now_s - began_s, RECOUNT_INTERVAL_S))
+        raise UnavailableError("the account's past keeps changing while its balance is recounted: try again")
+
+    def check_leading(self, partition: Partition) -> None:
+        """Raise UnavailableError unless recounts may be written to this replica of a partition."""
+        if self._store.appends.leading(partition.partition) is not partition:
+            raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
+
+    async def _recount_at_once(self, partition: Partition, chains: Sequence[Chain]) -> None:
+        self.check_leading(partition)
+        self.recount(partition, chains)
 
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few short ones.
@@ -190,8 +215,6 @@ class LedgerKeeper:
             change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
             self._store.control_records.append_ledger_change(partition, change)
             unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
-        if self._overdue.get(partition.partition):
-            self._forget(partition, set(chains).difference(rest))
         while ledger.features and ledger.postings and self._post_some(partition):
             pass
         return Recounted(unmeasured, rest, done)
@@ -281,9 +304,9 @@ class LedgerKeeper:
 
     def write_due(self) -> bool:
         """Write what is due in each partition; return whether accounts were reviewed, so that more may be due."""
-        return any([self._catch_up(partition) for partition in self._led()])  # noqa: C419 - all have their turn
+        return any([self._write_due_in(partition) for partition in self._led()])  # noqa: C419 - all have their turn
 
-    def _catch_up(self, partition: Partition) -> bool:
+    def _write_due_in(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""
         store, ledger = self._store, partition.judged.ledger
         review = due_review(ledger, partition.judged.stamp(store.clock.now_ns()))

@@ -12,6 +12,8 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from tallymark_core.layouts import LedgerCounters
+from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import ABSENT, TIME_ABSENT
 from tallymark_protocol.chunks.payload import C_TIME_ENCODING, parse_properties
@@ -108,6 +110,39 @@ def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
 
 
 # ---------------------------------------------------------------- events that take
+
+
+def stale_chains(
+    ledger: Ledger, schemas: SchemaTable, data: Bytes, columns: Ints, slots: Ints
+) -> list[tuple[int, int]]:
+    """Return those of `chains_of` whose recounts are due: no take is decided from their balances."""
+    if not ledger.features or not ledger.tables.counters.item(LedgerCounters.HAS_STALE):
+        return []
+    ledger.learn(schemas)
+    if not core.meets_stale(
+        data, columns, np.array(_places_of(ledger, slots), np.int64), ledger.tables.native
+    ):
+        return []
+    return [chain for chain in chains_of(ledger, schemas, data, columns, slots) if ledger.is_stale(*chain)]
+
+
+def chains_of(
+    ledger: Ledger, schemas: SchemaTable, data: Bytes, columns: Ints, slots: Ints
+) -> list[tuple[int, int]]:
+    """Return the accounts of a payload of takes, each with the place of a feature that it takes from."""
+    ledger.learn(schemas)
+    places = _places_of(ledger, slots)
+    accounts, metrics, _, _ = taking_columns(data, columns)
+    chains = {(account, places[metric]) for account, metric in zip(accounts, metrics, strict=True)}
+    return sorted(chain for chain in chains if chain[1] >= 0)
+
+
+def _places_of(ledger: Ledger, slots: Ints) -> list[int]:
+    """Return for each metric the feature that its events take from or reserve; -1 for none."""
+    return [
+        ledger.holder_of(slot) if (drawing := ledger.drawing(slot)) is None else drawing.place
+        for slot in slots.tolist()
+    ]
 
 
 def lone_room(
@@ -231,10 +266,7 @@ def _judge_takes(
         verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
         return [_NO_ROOM] * len(verdicts)
     drawings = [ledger.drawing(slot) for slot in slots.tolist()]
-    places = [
-        ledger.holder_of(slot) if one is None else one.place
-        for slot, one in zip(slots.tolist(), drawings, strict=True)
-    ]
+    places = _places_of(ledger, slots)
     accounts, metrics, values, times = taking_columns(data, columns)
     standings = ledger.standings(
         np.array(accounts, np.uint64), np.array(places, np.int64)[metrics], append_ns
