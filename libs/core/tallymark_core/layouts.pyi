@@ -645,6 +645,7 @@ class Feature:
     IS_RECOUNTED: int
     CHANGED_NS: int
     UNMEASURED_NS: int
+    WITHHOLDS_NS: int
     WORDS: int
 
 class Term:

@@ -453,7 +453,15 @@ class Signatures:
     def find_month(self, ledger: Pointer, first: int, time: int, /) -> int: ...
     def add_month(self, ledger: Pointer, offset: int, first: int, start: int, end: int, /) -> int: ...
     def post_overage(
-        self, ledger: Pointer, offset: int, account: int, feature: int, time: int, value: int, /
+        self,
+        ledger: Pointer,
+        offset: int,
+        account: int,
+        feature: int,
+        time: int,
+        value: int,
+        withheld: int,
+        /,
     ) -> None: ...
     def index_grants(self, ledger: Pointer, row: int, /) -> int: ...
     def take_back_grants(self, ledger: Pointer, offset: int, /) -> None: ...

@@ -63,18 +63,24 @@ int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *mon
 
 /* ---------------------------------------------------------------- postings */
 
-void tm_post_overage(
-    const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time, int64_t value) {
-    int64_t count = ledger->counters->postings, sum;
+void tm_post_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time,
+    int64_t value, int64_t withheld) {
+    int64_t count = ledger->counters->postings, sum, withheld_sum;
     tm_posting *last = &ledger->postings[max_i64(count - 1, 0)];
     bool is_alike = count > 0 && last->offset == offset && last->kind == POSTING_OVERAGE && last->time == time &&
                     last->account == account && last->feature == feature;
-    if (is_alike && !__builtin_add_overflow(last->value, value, &sum)) {
+    if (is_alike && !__builtin_add_overflow(last->value, value, &sum) &&
+        !__builtin_add_overflow(last->used, withheld, &withheld_sum)) {
         last->value = sum;
+        last->used = withheld_sum;
         return;
     }
-    ledger->postings[ledger->counters->postings++] =
-        (tm_posting){.offset = offset, .account = account, .time = time, .value = value, .feature = (uint32_t)feature};
+    ledger->postings[ledger->counters->postings++] = (tm_posting){.offset = offset,
+        .account = account,
+        .time = time,
+        .value = value,
+        .feature = (uint32_t)feature,
+        .used = withheld};
 }
 
 static void post_alert(const tm_ledger *ledger, const use *event, const standing *found, uint32_t kind, int64_t mark) {

@@ -307,9 +307,13 @@ static int64_t last_change(const tm_ledger *ledger, const use *event, chain gran
     return found;
 }
 
-static bool is_soft(const tm_ledger *ledger, chain grants) {
-    for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row))
-        if (applies(&ledger->grants[row], row, grants) && overage_max_of(ledger, &ledger->grants[row])) return true;
+/* Whether the account has agreed to pay for overage. `account_grants.is_payable` has the same rule. */
+static bool is_payable(const tm_ledger *ledger, chain grants) {
+    for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        bool is_trial = (grant->every & EVERY_PLAN) && grant->terms;
+        if (applies(grant, row, grants) && overage_max_of(ledger, grant) && !is_trial) return true;
+    }
     return false;
 }
 
@@ -344,8 +348,11 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
     add_to(&month->included, event->cost - over);
     if (over) {
         add_to(&month->over, over);
-        if (!is_soft(ledger, grants)) month->hard = clamped(month->hard + over);
-        tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over);
+        int64_t hard = is_payable(ledger, grants) ? 0 : (int64_t)over;
+        int64_t withheld = event->time >= ledger->features[event->feature].withholds_ns ? hard : 0;
+        month->hard = clamped((wide)month->hard + hard);
+        if (withheld) ledger->usages[row].is_withheld = 1;
+        tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, withheld);
     }
     if (has_marks) review_book(ledger, event, grants.first, false);
     return true;
@@ -375,7 +382,7 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     if (over) note_if_bare(ledger, event, grants, month);
     add_to(&month->included, event->cost - over);
     add_to(&month->over, over);
-    if (over) tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over);
+    if (over) tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
     if (feature->marks) review_book(ledger, event, grants.first, false);
     return true;
 }

@@ -356,7 +356,7 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     const tm_metric *metric = &p->schemas->metrics[event->metric];
     int64_t count = metric->thresholds;
     if ((count | metric->role) == 0) return;
-    if (metric->role == ROLE_ALERTS)
+    if (metric->role == ROLE_ALERTS && value_of(p->data, p->columns, i) == 0) /* any other value is withheld overage */
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;

@@ -874,7 +874,7 @@ typedef struct {
     uint32_t feature; /* its place among the partition's features */
     uint32_t next;    /* the row of the account's next grant of the feature, plus one */
     uint32_t every;
-    uint32_t terms; /* a hash of the terms as they were first given; of a default allowance the feature's `rule` */
+    uint32_t terms; /* a hash of the first terms; of a default allowance the feature's `rule`; of a trial 1 */
 } tm_grant;
 
 /* What a grant has besides if its feature has books. These rows lie apart, and take no memory while they are 0. */
@@ -930,9 +930,9 @@ typedef struct {
     tm_total cost;
     tm_total over; /* as posted */
     uint32_t feature;
-    uint32_t source; /* 0: the metrics' own events; else the slot of a load, plus one */
-    uint32_t next;   /* the row of further usage of the account and the feature, plus one */
-    uint32_t unused;
+    uint32_t source;      /* 0: the metrics' own events; else the slot of a load, plus one */
+    uint32_t next;        /* the row of further usage of the account and the feature, plus one */
+    uint32_t is_withheld; /* whether `over` was posted as withheld */
 } tm_usage;
 
 /* A usage row before a record changed it, as in `tm_grant_change`. */
@@ -952,7 +952,7 @@ typedef struct {
     int64_t value; /* the overage, or the mark */
     uint32_t feature;
     uint32_t kind;
-    int64_t used; /* of an alert, as in the next fields */
+    int64_t used; /* of overage, the withheld part; the next fields are those of an alert */
     int64_t included;
     int64_t left;
     tm_interval period; /* empty: no grant in force recurs */
@@ -996,6 +996,7 @@ typedef struct {
     int64_t is_recounted;                /* whether the ledger keeps usage rows of the feature */
     int64_t changed_ns;                  /* when the feature began, or its default allowance changed */
     int64_t unmeasured_ns;               /* usage rows may lack events that were stored before this instant */
+    int64_t withholds_ns;                /* overage that isn't payable is withheld from this event time on */
 } tm_feature;
 
 enum {
@@ -1295,8 +1296,8 @@ TM_QUICK int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t t
 /* Add a month to the chain that a grant begins, and return its row. There is room for it, and for two changes of each kind. */
 TM_QUICK int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end);
 /* Post overage, which may be below 0. There is room for a posting. */
-TM_QUICK void tm_post_overage(
-    const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time, int64_t value);
+TM_QUICK void tm_post_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time,
+    int64_t value, int64_t withheld);
 /* Chain and index the grants from `row` on, as `tm_reindex_values` does. */
 TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
 /* Take back what records from an offset on have changed. */

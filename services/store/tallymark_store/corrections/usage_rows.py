@@ -1,7 +1,7 @@
 """Measures raw events as ledger usage rows, for a recount whose rows span a change of a grant (ADR 35).
 
 A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and subtracts the rows as they
-were at that offset.
+were at that offset. The overage that these rows have posted is measured too, so that the recount leaves each interval with its own.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from functools import partial
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Final
 
 import numpy as np
@@ -24,9 +24,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.corrections.plans import Counting, standing_of
 from tallymark_store.corrections.work import Tools
 from tallymark_store.ledger.account_grants import AccountGrants
-from tallymark_store.ledger.tables import number_of
-from tallymark_store.ledger.usage_rows import UsageRow
-from tallymark_store.ledger.versions import Usage, UsageSlot
+from tallymark_store.ledger.usage_rows import UsageRow, read_usage_row
+from tallymark_store.ledger.versions import OWN, Usage, UsageSlot
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.event_pages import EventsScan
@@ -56,6 +55,8 @@ class Measurement:
             for one in schemas.parts_of(slot)
             if one.part.subtracts
         }
+        # Those of the overage and of its withheld part; -1 before the metric's first event.
+        self._posting_slots = [schemas.slot_of_uid(uid) for uid in ledger.features[place].books or ()]
         usages = ledger.tables.usages
         self._stored = usages[
             (usages["feature"] == place) & np.isin(usages["account"], np.fromiter(times, np.uint64))
@@ -72,19 +73,39 @@ class Measurement:
         offload = self._tools.offload
         await offload(self._subtract_stored)
         counting = Counting(await offload(standing_of, self._corrections))
-        times = self._times.values()
-        everybody = {None: Period(min(one.start_ns for one in times), max(one.end_ns for one in times))}
-        for account, period in (self._times if len(times) <= _ALONE_MAX else everybody).items():
+        await self._measure_posted()
+        for slot in (*self._slots, *self._voids):
+            async for events in self._pages(slot, self._times):
+                await self._add(await offload(self._costs, slot, events, counting), "cost")
+        return self._rows
+
+    async def _measure_posted(self) -> None:
+        """Move the overage of the subtracted rows to the times of its events."""
+        times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
+        for slot, field in zip(self._posting_slots, ("over", "withheld"), strict=True):
+            if times and slot >= 0:
+                async for events in self._pages(slot, times):
+                    await self._add(await self._tools.offload(_posted, events, times), field)
+        for account, period in times.items():
+            # A recount may have timed a row's overage by the events of another row.
+            rows, last_ns = self._rows[account], period.end_ns - 1
+            over, withheld = sum(row.over for row in rows), sum(row.withheld for row in rows)
+            if over or withheld:
+                rows.append(UsageRow(last_ns, last_ns, last_ns, OWN, 0, -over, -withheld))
+
+    async def _pages(self, slot: int, times: Mapping[int, Period]) -> AsyncIterator[Sequence[EventRecord]]:
+        """Yield a metric's events in some accounts' ranges, and perhaps other events."""
+        periods = times.values()
+        everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
+        for account, period in (times if len(times) <= _ALONE_MAX else everybody).items():
             # An event that is timed ahead draws at the time of its storing.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
-            for slot in (*self._slots, *self._voids):
-                first: int | None = 0
-                while first is not None:
-                    window = Window(account, bounds, (first, self._end))
-                    page = await self._tools.reads.run(self._partition, partial(self._page, slot, window))
-                    await self._add(await offload(self._costs, slot, page.events, counting))
-                    first = page.next_offset
-        return self._rows
+            first: int | None = 0
+            while first is not None:
+                window = Window(account, bounds, (first, self._end))
+                page = await self._tools.reads.run(self._partition, partial(self._page, slot, window))
+                yield page.events
+                first = page.next_offset
 
     def _page(self, slot: int, window: Window) -> SteppedRead[EventsScan]:
         return self._tools.reads.of(self._partition).raw.events(slot, window)
@@ -92,9 +113,10 @@ class Measurement:
     def _subtract_stored(self) -> None:
         """Widen each account's range until no row lies partly in it, and subtract the rows within."""
         stored: defaultdict[int, list[UsageRow]] = defaultdict(list)
-        for account, start_ns, _, last_ns, cost, _, _, source, _, _ in self._stored.tolist():
-            if number := number_of(cost):
-                stored[account].append(UsageRow(start_ns, start_ns, last_ns, source, -number))
+        for number, account in enumerate(self._stored["account"].tolist()):
+            start_ns, _, last_ns, source, cost, over, withheld = read_usage_row(self._stored, number)
+            if cost or over:
+                stored[account].append(UsageRow(start_ns, start_ns, last_ns, source, -cost, -over, -withheld))
         for account, rows in stored.items():
             period, within = self._times[account], list[UsageRow]()
             while len(within) < len(
@@ -144,8 +166,8 @@ class Measurement:
                 )
                 yield event.account_id, usage, -1
 
-    async def _add(self, found: _Costs) -> None:
-        """Add costs up by interval."""
+    async def _add(self, found: _Costs, field: str) -> None:
+        """Add amounts up by interval, in one field of new rows."""
         for number, ((account, source), costs) in enumerate(found.items(), 1):
             if not number % _ACCOUNTS_A_TURN:
                 await asyncio.sleep(0)
@@ -157,5 +179,16 @@ class Measurement:
                 end = bisect_left(costs, (terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns,), first)
                 last_ns = costs[end - 1][0]
                 total = sum(map(itemgetter(1), costs[first:end]))
-                self._rows[account].append(UsageRow(time_ns, last_ns + 1, last_ns, source, total))
+                row = UsageRow(time_ns, last_ns + 1, last_ns, source, 0)
+                self._rows[account].append(row._replace(**{field: total}))
                 first = end
+
+
+def _posted(events: Sequence[EventRecord], times: Mapping[int, Period]) -> _Costs:
+    """Return the amounts of postings within their accounts' ranges."""
+    found: _Costs = defaultdict(list)
+    for event in sorted(events, key=attrgetter("event_time_ns")):
+        period = times.get(event.account_id)
+        if period is not None and period.start_ns <= event.event_time_ns < period.end_ns and event.value:
+            found[event.account_id, OWN].append((event.event_time_ns, int(event.value)))
+    return found

@@ -21,7 +21,7 @@ from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_store.ledger.postings import metric_keys
+from tallymark_store.ledger.postings import event_rows, metric_keys
 from tallymark_store.ledger.records import DropPostings, Recount
 from tallymark_store.ledger.replay import expected_work, replay
 from tallymark_store.ledger.reviews import due_review
@@ -232,8 +232,9 @@ class LedgerKeeper:
     def _post_some(self, partition: Partition) -> bool:
         """Write one record. Return False where the catalog has yet to learn of a metric."""
         postings = partition.judged.ledger.postings
-        rows = postings.waiting[:_POSTED_MAX]
-        end, keys = postings.posted + len(rows), metric_keys(rows)
+        waiting = postings.waiting[:_POSTED_MAX]
+        end, rows = postings.posted + len(waiting), event_rows(waiting)
+        keys = metric_keys(rows)
         found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
         if None in found.values():
             return False

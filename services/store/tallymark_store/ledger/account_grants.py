@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -76,6 +76,11 @@ class Source(msgspec.Struct):
         return self.at(time_ns).amount if counter.amount is None else counter.amount
 
 
+def is_payable(sources: Iterable[Source], time_ns: int) -> bool:
+    """Return whether an account has agreed to pay for overage at an instant, given the sources in force."""
+    return any(one.at(time_ns).overage_max for one in sources)
+
+
 class AccountGrants:
     """The grants of one account and feature. Windows begin unused, or as the opening balance has them.
 
@@ -97,6 +102,8 @@ class AccountGrants:
         instants = {self.applies_ns, *starts}
         if self._beginning.has_opening:
             instants.add(self._beginning.append_ns)
+        if 0 < ledger.terms_ns < TIME_END_NS:
+            instants.add(ledger.terms_ns)
         for source in self.sources:
             for until_ns, terms in source.terms:
                 instants |= {until_ns, terms.expires_ns}

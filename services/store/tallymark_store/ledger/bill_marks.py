@@ -19,6 +19,8 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
         is_sealed = any(month.end_ns < change.sealed_ns for month in recount.months)
         months = [month for month in recount.months if is_sealed or month.end_ns <= marks.until_ns]
         if months:
-            changed_ns = min((time_ns for time_ns, _ in recount.postings), default=TIME_END_NS)
+            changed_ns = min(
+                (time_ns for time_ns, _ in (*recount.postings, *recount.withheld)), default=TIME_END_NS
+            )
             mark = Mark(max(months[0].start_ns, 0), changed_ns, is_sealed)
             marks.mark(recount.account, mark, offset, is_effect=True)

@@ -13,6 +13,7 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.cells import signed
+from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.versions import Versions
 from tallymark_store.ledger.windows import NOTHING, DefaultAllowance, GrantWindows
@@ -36,7 +37,7 @@ class FeatureRows:
         array: the rows. Their windows and months are those of the last call of `move_to`.
     """
 
-    def __init__(self, features: Sequence[FeatureRecord], versions: Versions) -> None:
+    def __init__(self, features: Sequence[FeatureRecord], versions: Versions, terms_ns: int) -> None:
         self.array: Ints = np.zeros((len(features), Feature.WORDS), np.int64)
         self._features = features
         self._from_ns = self._until_ns = 0  # all windows and months have these instants
@@ -55,7 +56,10 @@ class FeatureRows:
             row[Feature.BELOWS : Feature.BELOWS + len(belows)] = belows
         for place, beginning in versions.beginnings.items():
             changed_ns = max(beginning.append_ns, versions.allowances(place)[-1][0])
-            self.array[place, [Feature.IS_RECOUNTED, Feature.CHANGED_NS]] = 1, changed_ns
+            if terms_ns != NEVER:  # an interval ends where overage begins to be withheld
+                changed_ns = max(changed_ns, terms_ns)
+            fields = [Feature.IS_RECOUNTED, Feature.CHANGED_NS, Feature.WITHHOLDS_NS]
+            self.array[place, fields] = 1, changed_ns, terms_ns
 
     def move_to(self, now_ns: int) -> None:
         """Have the windows of default allowances, and the months, contain an instant."""

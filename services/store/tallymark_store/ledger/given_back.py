@@ -215,7 +215,9 @@ def give_back_with_books(
         int128.to_words(over - less_over),
     )
     if less_over:
-        core.post_overage(tables.ready(), offset, voided.account, int(month["feature"]), time_ns, -less_over)
+        core.post_overage(
+            tables.ready(), offset, voided.account, int(month["feature"]), time_ns, -less_over, 0
+        )
     return kept
 
 

@@ -103,6 +103,8 @@ class Outlines:
             instants = [since_ns for since_ns, _ in ledger.versions.allowances(place)[1:]]
             if beginning.has_opening:
                 instants.append(beginning.append_ns)
+            if 0 < ledger.terms_ns < TIME_END_NS:
+                instants.append(ledger.terms_ns)
             terms = self._add([*map(_instant, instants), *(term for _, term in defaults)])
             features[place] = *terms, zone, 0 if beginning.has_opening else beginning.append_ns
         self._common_count = self._count

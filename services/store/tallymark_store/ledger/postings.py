@@ -3,6 +3,9 @@
 A record that causes overage or an alert leaves **postings** in the ledger of every replica. The leader stores them in the next record
 as events of the feature's metrics, and that record's chunk states up to which number they are posted. A new leader stores any
 remaining postings. Each posting therefore becomes exactly one event, despite failures.
+
+Overage that the account hasn't agreed to pay for is **withheld**. Its posting becomes a second event, of the feature's alerts metric,
+whose other events have the value 0 (ADR 48).
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ PRODUCER: Final = int.from_bytes(
     b"postings", "little"
 )  # of the chunks; a chunk's sequence is the number behind its last posting
 OVERAGE, PERCENT, BELOW, CAP = range(4)  # the kinds of postings, as in the core
+_WITHHELD: Final = 4  # the kind of a row that `event_rows` adds
 
 
 class Postings:
@@ -80,8 +84,18 @@ class Postings:
         return posted, rows[rows["offset"] < applied]
 
 
+def event_rows(postings: Rows) -> Rows:
+    """Return a row for each event that some postings become."""
+    is_overage = postings["kind"] == OVERAGE
+    withheld = postings[is_overage & (postings["used"] != 0)]
+    if not len(withheld):
+        return postings
+    withheld["kind"], withheld["value"] = _WITHHELD, withheld["used"]
+    return np.concatenate([postings[~is_overage | (postings["value"] != 0)], withheld])
+
+
 def metric_keys(rows: Rows) -> Rows:
-    """Return for each posting twice the place of its feature, plus 1 for an alert."""
+    """Return for each of some `event_rows` twice the place of its feature, plus 1 for an event of the alerts metric."""
     keys: Rows = 2 * rows["feature"].astype(np.int64) + (rows["kind"] != OVERAGE)
     return keys
 
@@ -92,14 +106,15 @@ def payload_of(
     """Return the payload that stores postings as events.
 
     Args:
-        rows: the postings.
+        rows: the `event_rows` of the postings.
         codes: of their metrics, by `metric_keys`.
         end: the number behind the last posting.
         now_ns: the append time.
         month_of: returns the month of an account, a feature's place and an instant: the period of an alert where no grant recurs.
     """
     keys = sorted(codes)
-    alerts = np.flatnonzero(rows["kind"] != OVERAGE)
+    has_amount = (rows["kind"] == OVERAGE) | (rows["kind"] == _WITHHELD)
+    alerts = np.flatnonzero(~has_amount)
     sets: dict[bytes, int] = {}
     numbers = np.zeros(len(rows), "<u4")
     for at in alerts.tolist():
@@ -107,7 +122,7 @@ def payload_of(
     columns = (
         _plain(rows["account"]),
         _plain(np.searchsorted(keys, metric_keys(rows)).astype("<u2")),
-        _plain(np.where(rows["kind"] == OVERAGE, rows["value"], 0)),
+        _plain(np.where(has_amount, rows["value"], 0)),
         _plain(rows["time"]),
         (lay.ABSENT, b""),
         _plain(numbers) if sets else (lay.ABSENT, b""),

@@ -84,6 +84,7 @@ class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
     cost: _Wide
     over: _Wide
+    is_withheld: bool = False
 
 
 class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -108,6 +109,7 @@ class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
     postings: list[tuple[_Word, _Word]]  # changes of the overage: event time and value
     measured_ns: _Word  # as in the core's `tm_history`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
+    withheld: list[tuple[_Word, _Word]] = []  # changes of the withheld overage, as in `postings`
 
 
 class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=True):

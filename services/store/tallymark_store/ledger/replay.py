@@ -19,8 +19,9 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.account_grants import DEFAULT, AccountGrants, Counter, Source
+from tallymark_store.ledger.account_grants import DEFAULT, AccountGrants, Counter, Source, is_payable
 from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.overage_changes import OverageChanges, with_posted
 from tallymark_store.ledger.records import (
     AccountRecount,
     GrantUse,
@@ -130,7 +131,7 @@ class _Replayer:
             )
             for one in self._terms.opening_months
         }
-        self._postings: Sums[int] = Sums()  # changes of overage, by event time
+        self._postings = OverageChanges()
         self._result: list[UsageRow] = []
         self._unmeasured: list[Period] = []
         self._uses: list[Use] = []
@@ -147,13 +148,10 @@ class _Replayer:
             max(len(self._result), len(self._stored)),
             self._changed_rows(),
             self._changed_months(sealed_ns),
-            [
-                piece
-                for time_ns, change in sorted(self._postings.items())
-                for piece in _pieces(time_ns, change)
-            ],
+            self._postings.over,
             self._measured_ns,
             is_final=unmeasured is None,
+            withheld=self._postings.withheld,
         )
         sources = self._terms.sources
         windows = sum(1 + len(one.carried) // 30 for source in sources for one in source.counters)
@@ -198,7 +196,7 @@ class _Replayer:
     # ------------------------------------------------------------ drawing
 
     def _replay_interval(self, rows: Sequence[UsageRow], interval: Period, period: Period) -> None:
-        time_ns, sources, over = rows[0].start_ns, self._ledger.sources, 0
+        time_ns, sources, over, withheld = rows[0].start_ns, self._ledger.sources, 0, 0
         costs: Sums[bool] = Sums()  # by whether the account's months have the events
         for row in rows:
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
@@ -210,7 +208,10 @@ class _Replayer:
             if costs[True]:
                 month = self._months.setdefault(period.start_ns, _Month(period.end_ns))
                 over = self._use(in_force, time_ns, costs[True], month)
+                if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
+                    withheld = over
         kept: list[UsageRow] = []
+        unmeasured_count = len(self._unmeasured)
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
             if spans_change and row.cost and self._is_measurable(row):
@@ -223,11 +224,12 @@ class _Replayer:
             ):
                 end_ns, last_ns = min(row.end_ns, interval.end_ns), min(row.last_ns, interval.end_ns - 1)
                 _merge(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
-        last_ns = max([row.last_ns for row in rows if row.last_ns < interval.end_ns] or [time_ns])
-        self._postings[last_ns] += over
-        for row in rows:
-            self._postings[last_ns if row.last_ns < interval.end_ns else row.last_ns] -= row.over
-        self._result += [row._replace(over=0 if at else over) for at, row in enumerate(kept)]
+        if len(self._unmeasured) > unmeasured_count:  # a sender would report the provisional overage
+            self._result += with_posted(kept, rows)
+            return
+        self._postings.replace(rows, interval, over=over, withheld=withheld)
+        self._result += [row._replace(over=over, withheld=withheld) for row in kept[:1]]
+        self._result += [row._replace(over=0, withheld=0) for row in kept[1:]]
 
     def _is_measurable(self, row: UsageRow) -> bool:
         """Return whether raw events can say what a row has: nothing is counted again that an opening balance has."""
@@ -254,7 +256,7 @@ class _Replayer:
             keeper[1].beyond += over
         month.included += cost - over
         month.over += over
-        hard = 0 if any(one.overage_max for _, _, one in windows) else over
+        hard = 0 if is_payable(sources, time_ns) else over
         month.hard += hard
         self._uses.append(Use(time_ns, month.end_ns, sources, covered, over, hard))
         return over
@@ -307,7 +309,9 @@ class _Replayer:
                 row.end_ns,
                 row.last_ns,
                 row.source,
-                *map(int128.to_bytes, (row.cost, row.over)),
+                int128.to_bytes(row.cost),
+                int128.to_bytes(row.over),
+                is_withheld=bool(row.withheld),
             )
             for at, row in enumerate(rows)
             if row != stored[at]
@@ -334,10 +338,7 @@ def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
     for row in rows:
         if row.last_ns >= row.start_ns:
             key = row.start_ns, row.last_ns, row.source
-            other = found.get(key, FREE)
-            found[key] = row._replace(
-                end_ns=max(row.end_ns, other.end_ns), cost=row.cost + other.cost, over=row.over + other.over
-            )
+            found[key] = row.plus(found[key]) if key in found else row
     return sorted(found.values())
 
 
@@ -345,8 +346,7 @@ def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
     """Add a row to the rows of an interval, which have one row for each source."""
     for at, other in enumerate(kept):
         if other.source == row.source and max(other.last_ns, row.last_ns) < interval.end_ns:
-            end_ns, last_ns = max(other.end_ns, row.end_ns), max(other.last_ns, row.last_ns)
-            kept[at] = other._replace(end_ns=end_ns, last_ns=last_ns, cost=other.cost + row.cost)
+            kept[at] = other.plus(row)
             return
     kept.append(row)
 
@@ -381,10 +381,3 @@ def _window_use(source: Source, counter: Counter, now_ns: int) -> WindowUse:
     return WindowUse(
         counter.start_ns, counter.end_ns, amount, *map(int128.to_bytes, (counter.used, counter.beyond))
     )
-
-
-def _pieces(time_ns: int, change: int) -> list[tuple[int, int]]:
-    """Return a change of overage as the values of events."""
-    whole, rest = divmod(abs(change), limits.VALUE_MAX)
-    sign = 1 if change > 0 else -1
-    return [(time_ns, sign * value) for value in [*[limits.VALUE_MAX] * whole, rest] if value]

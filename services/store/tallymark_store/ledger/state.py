@@ -99,7 +99,7 @@ class Ledger:
         self._salt = salt
         self._has_exact_caps = False  # by the log's rules
         self._places: dict[int, int] = {}  # of the features, by uid
-        self.feature_rows = FeatureRows([], self.versions)
+        self.feature_rows = FeatureRows([], self.versions, NEVER)
         self.metrics = MetricUses()
         self.outlines = Outlines(self)
         self._room: Ints = np.zeros(4, np.int64)  # what the core writes about one account
@@ -136,7 +136,10 @@ class Ledger:
     def use_rules(self, rules: LogRules) -> None:
         """Go by the rules at the log's end."""
         self.billings.use_rules(rules)
-        self.terms_ns = rules.terms_ns
+        if self.terms_ns != rules.terms_ns:
+            self.terms_ns = rules.terms_ns
+            if self.features:
+                self._use_features()
         if self._has_exact_caps != (rules.version >= EXACT_CAPS):
             self._has_exact_caps = rules.version >= EXACT_CAPS
             self._use_caps()
@@ -165,7 +168,7 @@ class Ledger:
         self.features = list({record.uid: record for _, record in self.feature_log}.values())
         self._places = {record.uid: place for place, record in enumerate(self.features)}
         self.versions = Versions(self.feature_log, self.feature_times, self.beginnings)
-        self.feature_rows = FeatureRows(self.features, self.versions)
+        self.feature_rows = FeatureRows(self.features, self.versions, self.terms_ns)
         self.tables.use(features=self.feature_rows.array, billings=self.billings.native)
         self.metrics.schema_changes = -1
         self.is_unreviewed = True

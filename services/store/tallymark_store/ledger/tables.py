@@ -66,7 +66,7 @@ USAGE: Final = np.dtype(
         ("account", "<u8"),
         *_fields("<i8", "start_ns end_ns last_ns"),
         *_fields("<u8", "cost over", 2),
-        *_fields("<u4", "feature source next unused"),
+        *_fields("<u4", "feature source next is_withheld"),
     ]
 )
 POSTING: Final = np.dtype(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -31,6 +32,17 @@ class UsageRow(NamedTuple):
     source: int
     cost: int
     over: int = 0
+    withheld: int = 0  # the part of `over` that was posted as withheld; in a stored row all or nothing
+
+    def plus(self, other: UsageRow) -> UsageRow:
+        """Return the row that also has the events of another one, which starts no earlier."""
+        return self._replace(
+            end_ns=max(self.end_ns, other.end_ns),
+            last_ns=max(self.last_ns, other.last_ns),
+            cost=self.cost + other.cost,
+            over=self.over + other.over,
+            withheld=self.withheld + other.withheld,
+        )
 
 
 FREE: Final = UsageRow(0, 0, -1, 0, 0)
@@ -39,18 +51,21 @@ FREE: Final = UsageRow(0, 0, -1, 0, 0)
 def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
     """Return the usage rows of the chain that a grant begins, by position."""
     usages = tables.usages
-    return [_read(usages, row) for row in tables.usage_chain(first)]
+    return [read_usage_row(usages, row) for row in tables.usage_chain(first)]
 
 
-def _read(usages: Rows, row: int) -> UsageRow:
-    _, start_ns, end_ns, last_ns, cost, over, _, source, _, _ = usages[row].item()
-    return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), number_of(over))
+def read_usage_row(usages: Rows, row: int) -> UsageRow:
+    """Return one row of a table of usage."""
+    _, start_ns, end_ns, last_ns, cost, over, _, source, _, is_withheld = usages[row].item()
+    posted = number_of(over)
+    return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), posted, posted if is_withheld else 0)
 
 
 def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
     stored = tables.keep_usage(offset, row)
     stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
     stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
+    stored["is_withheld"] = bool(usage.withheld)
 
 
 def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int) -> None:
@@ -72,8 +87,10 @@ def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: in
     _take_rows(tables, first, recount.row_count, recount.rows, offset)
     for month in recount.months:
         _take_month(ledger, first, month, offset)
-    for time_ns, value in recount.postings:
-        core.post_overage(tables.ready(), offset, account, place, time_ns, value)
+    postings = [(time_ns, value, 0) for time_ns, value in recount.postings]
+    postings += [(time_ns, 0, value) for time_ns, value in recount.withheld]
+    for posting in sorted(postings, key=itemgetter(0)):  # the core merges neighbours with the same time
+        core.post_overage(tables.ready(), offset, account, place, *posting)
     head = tables.keep_grant(offset, first)
     head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
 
@@ -89,7 +106,9 @@ def _take_rows(tables: Tables, first: int, count: int, changed: list[RowUse], of
             tables,
             offset,
             chain[one.position],
-            UsageRow(one.start_ns, one.end_ns, one.last_ns, one.source, cost, over),
+            UsageRow(
+                one.start_ns, one.end_ns, one.last_ns, one.source, cost, over, over if one.is_withheld else 0
+            ),
         )
 
 

@@ -40,7 +40,7 @@ from tallymark_store.fold.rules import BILLS
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.ledger.billing_changes import billing_change
 from tallymark_store.ledger.months import months_of_account, months_with_usage
-from tallymark_store.ledger.postings import metric_keys
+from tallymark_store.ledger.postings import event_rows, metric_keys
 from tallymark_store.ledger.records import encode_ledger_change
 from tallymark_store.ledger.reviews import due_review
 from tallymark_store.ledger.tables import number_of
@@ -133,10 +133,11 @@ class Run:
     def post(self, most=1_000):
         postings = self.ledger.postings
         if postings:
-            rows = postings.waiting[:most]
+            waiting = postings.waiting[:most]
+            rows = event_rows(waiting)
             codes = {key: self.codes[key] for key in set(metric_keys(rows).tolist())}
             self.driver.take(
-                0, posting_record(self.partition, rows, codes, postings.posted + len(rows), self.now)
+                0, posting_record(self.partition, rows, codes, postings.posted + len(waiting), self.now)
             )
 
     def wait(self, length_ns):
