@@ -12,6 +12,7 @@ from tests.months import DAY, HOUR, NOW, at, name_of
 
 from tallymark import (
     AggType,
+    Allowance,
     AlreadyExistsError,
     Client,
     DimensionFilter,
@@ -23,6 +24,7 @@ from tallymark import (
     MetricSchema,
     NotFoundError,
     PeriodType,
+    Plan,
     UniqueType,
 )
 
@@ -422,3 +424,14 @@ def test_a_level_stays_whatever_comes_before_it(client, name):
     assert averages() == [12, 12, 15]
     client.loads.revert(name, "history")
     assert averages() == [0, 12, 15]
+
+
+def test_a_signup_leaves_no_empty_bill_before_its_first_one(client, name):
+    create(client, name)
+    client.features.create(Feature(name, draws=[Draw(name)]))
+    client.plans.create(Plan(name, {name: Allowance(10)}, group=name))
+    client.subscribe(name, name, when=at(-3, 10), billing_day=25)
+    assert [one.period.start for one in client.bills(OLD, account=name)] == [at(-3, 10)]
+    assert client.entitlement(name, name, period=OLD).period.start == at(-3, 10)
+    client.ingest(Event(name, name, 1, at(-3, 9)))
+    assert [one.period.end for one in client.bills(OLD, account=name)] == [at(-3, 10), at(-3, 25)]

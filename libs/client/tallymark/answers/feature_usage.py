@@ -20,6 +20,8 @@ class Billing(msgspec.Struct, frozen=True, kw_only=True):
     period: Period  # the billing month
     next_day: int  # the most recently set day; a change takes effect when the current billing month ends
     next_time_zone: str  # the most recently set time zone, which takes effect with `next_day`
+    time_of_day: dt.time = dt.time()  # at which the billing month starts, in `time_zone`; an anchor sets it
+    next_time_of_day: dt.time = dt.time()  # takes effect with `next_day`
 
 
 class FeatureUsage(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +64,8 @@ def billing_of(result: BillingResult) -> Billing:
         period=Period(result.start_ns, result.end_ns),
         next_day=result.next_day,
         next_time_zone=result.next_zone,
+        time_of_day=from_ns(result.clock_ns).time(),
+        next_time_of_day=from_ns(result.next_clock_ns).time(),
     )
 
 

@@ -65,7 +65,8 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
 
         Args:
             account: the account's name or number.
-            day: the day of the month, 1 to 31, on which billing months start at 00:00. Shorter months use their last day.
+            day: the day of the month, 1 to 31, on which billing months start at 00:00. Shorter months use their last
+                day. An account that keeps its day also keeps the time of day that a subscription's anchor has set.
             time_zone: an IANA name, such as "Europe/Berlin".
             since: a date in that zone from which the first billing day applies, instead of now. This shifts past months, so
                 it is refused if the account used a feature in them.

@@ -35,6 +35,8 @@ class BillingResult(Message, frozen=True):
     next_day: int = 0  # the newest one, which may hold from a later month on
     next_zone: str = ""
     is_audited: bool = False  # as in SubscriptionsResult
+    clock_ns: int = 0  # the time of day at which months begin, on the zone's clocks
+    next_clock_ns: int = 0
 
 
 class BillingMonths(Message, frozen=True, tag="billing_months"):

@@ -25,7 +25,7 @@ from tallymark_protocol.periods.boundaries import (
     period_of,
     resolve,
 )
-from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.instants import SECOND_NS, Period, from_ns
 from tallymark_protocol.periods.names import OWN_KINDS, PeriodKind, PeriodSpec
 from tallymark_protocol.periods.zones import ZoneTable
 
@@ -165,8 +165,9 @@ class AccountMonths:
     ) -> list[Period]:
         """Return the months that a period stands for.
 
-        The current and the last billing period are one month each. Any other period stands for the months whose last instant lies in it.
-        Months and dates are those of each month's own clocks, so each month of the account is in exactly one calendar month.
+        The current and the last billing period are one month each. A range of instants stands for the months
+        whose last instant lies in it, and any other period for those whose `last_date` does. So each month of
+        the account is in exactly one calendar month.
 
         Args:
             spec: the period.
@@ -196,12 +197,27 @@ class AccountMonths:
         # Where two periods meet within a day, the day belongs to the later period.
         first_date, end_date = date_of(bounds.start_ns, zone), date_of(bounds.end_ns, zone)
         for month in months:
-            billing = self.billing_at(month.start_ns)
             # A first month in a zone that is behind may end on an earlier date than the month before it, which may be invoiced.
-            last_date = max(last_date, date_of(month.end_ns - 1, zone if billing is None else billing.zone))
+            last_date = max(last_date, self.last_date(month, zone))
             if first_date <= last_date < end_date:
                 found.append(month)
         return found
+
+    def last_date(self, month: Period, zone: ZoneTable) -> int:
+        """Return the date that names a month, as `date_of` does: that of its last instant, on its own clocks.
+
+        A month that a time of day lets end during the 1st counts for the day before, unless it began that day.
+        `zone` is that of the months before the first billing.
+        """
+        billing, following = self.billing_at(month.start_ns), self.billing_at(month.end_ns)
+        if billing is None or following is None:
+            return date_of(month.end_ns - 1, zone)
+        date = date_of(month.end_ns - 1, billing.zone)
+        if (billing.clock_ns or following.clock_ns) and from_ns(date).day == 1:
+            first = day_of(month.end_ns - 1, billing.zone)
+            if month.start_ns < first.start_ns and month.end_ns < first.end_ns:
+                return date - DAY_NS
+        return date
 
     def _between(self, start_ns: int, end_ns: int, base: Base) -> Iterator[Period]:
         while start_ns < end_ns:

@@ -88,8 +88,7 @@ def _bill_period(months: AccountMonths, period: Period) -> BillPeriod:
 
 
 def _last_month(months: AccountMonths, period: Period) -> int:
-    billing = months.billing_at(period.start_ns)
-    return month_number(period.end_ns - 1, UTC if billing is None else billing.zone)
+    return month_number(months.last_date(period, UTC))
 
 
 def line_ranges(months: AccountMonths, bill: BillPeriod, base: Base, zone: ZoneTable) -> list[Period]:

@@ -96,6 +96,13 @@ class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
         Meta(description="The latest setting. A change takes effect when the current billing month ends."),
     ] = None
     next_time_zone: str | None = None
+    time_of_day: Annotated[
+        str | None,
+        Meta(
+            description="At which the billing month starts, such as 14:00:00. A subscription's anchor sets it."
+        ),
+    ] = None
+    next_time_of_day: str | None = None
 
 
 async def set_billing(context: ApiContext, call: Call) -> Answer:
@@ -122,7 +129,7 @@ async def get_billing(context: ApiContext, call: Call) -> Answer:
 def _billing_document(found: Billing | None) -> BillingDocument:
     if found is None:
         return BillingDocument()
-    return BillingDocument(**msgspec.structs.asdict(found) | {"period": interval(found.period)})
+    return BillingDocument(**msgspec.to_builtins(found) | {"period": interval(found.period)})
 
 
 ROUTES = [

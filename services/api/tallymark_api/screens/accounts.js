@@ -11,7 +11,7 @@ import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
 import { h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
-import { change, day, dayInWords, difference, number, time } from "./format.js";
+import { billingStart, change, day, dayInWords, difference, number, time } from "./format.js";
 import { grantSection } from "./grants.js";
 import { latestEvents } from "./log.js";
 import { act, each, input, live } from "./parts.js";
@@ -119,7 +119,7 @@ export async function account([name], settings) {
     drawn.length > 0 && capSection(viewer, drawn.map(({ code }) => code)), subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing),
   ]);
   return [name,
-    h("h1", {}, name, h("small", {}, `Usage in ${note} `, billing.day && (billing.day !== 1 || billing.time_zone !== "UTC") && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
+    h("h1", {}, name, h("small", {}, `Usage in ${note} `, billing.day && billingStart(billing.day, billing.time_of_day, billing.time_zone) !== "day 1, UTC" && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
     hasNone && withoutUsage(name, tiles),
     ...joined,
     tiles,
@@ -145,7 +145,7 @@ export async function accountMetric([name, code], settings) {
   const events = h("section", { class: "wide" }, heading, eventList(name, code, span));
   return [`${name}, ${code}`,
     h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days in ${metric.time_zone}`,
-      billing.day && [`. The account's billing months start on day ${billing.day}, ${billing.time_zone}, so `, link(["bills", name], "its bills"), " may have different totals"])),
+      billing.day && [`. The account's billing months start on ${billingStart(billing.day, billing.time_of_day, billing.time_zone)}, so `, link(["bills", name], "its bills"), " may have different totals"])),
     spanLinks(span, metric.time_zone, screen),
     totals(metric, name, span, screen),
     breakdowns(metric, name, span, screen),

@@ -114,3 +114,9 @@ export function midnight(date, zone) {
   }
   return new Date(found).toISOString();
 }
+
+/** Returns when an account's billing months start: "day 17, UTC", or "day 17 at 14:00, UTC". */
+export function billingStart(day, timeOfDay, zone) {
+  const clock = timeOfDay && timeOfDay !== "00:00:00" ? ` at ${timeOfDay.slice(0, 5)}` : "";
+  return `day ${day}${clock}, ${zone}`;
+}

@@ -4,7 +4,7 @@ import { allPlans, ask, ifForbidden, may, versionsOf } from "./api.js";
 import { some } from "./definitions.js";
 import { allowancesEditor } from "./editors.js";
 import { badge, h, link, table } from "./elements.js";
-import { day, dayInWords, many, midnight, wordsOf } from "./format.js";
+import { billingStart, day, dayInWords, many, midnight, wordsOf } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
 import { asking, changing, folded, group, input, live, opening, shownIf, sure } from "./parts.js";
 import { allowanceChanges, amountOf, capLines, conditionsOf, planInWords, scheduleOf, termsOf } from "./terms.js";
@@ -112,8 +112,9 @@ async function billingForm(account) {
   ], "Set the billing day", async ({ day: chosen, zone, since }) => {
     const billing = await billingOf(account);
     const start = billing.day ? `when its current month ends, on ${timeIn(billing)(billing.period.end)}` : since ? `from ${since}` : "immediately";
+    const kept = [[billing.next_day, billing.next_time_of_day], [billing.day, billing.time_of_day]].find(([day]) => day === Number(chosen));
     return {
-      says: `The billing months of ${account} start on day ${chosen}, ${zone}. This takes effect ${start}.`,
+      says: `The billing months of ${account} start on ${billingStart(chosen, kept?.[1], zone)}. This takes effect ${start}.`,
       work: () => changing("PUT", "/v1/billing", { account, day: Number(chosen), time_zone: zone, since: since || undefined }),
       isFinal: !billing.day,
     };
@@ -122,8 +123,9 @@ async function billingForm(account) {
 
 function billingInWords(billing) {
   if (!billing.day) return "The account has no billing day, so it is billed by calendar month.";
-  const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
-  return `Billing months start on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}. This month ends on ${timeIn(billing)(billing.period.end)}.`;
+  const present = billingStart(billing.day, billing.time_of_day, billing.time_zone);
+  const later = billingStart(billing.next_day, billing.next_time_of_day, billing.next_time_zone);
+  return `Billing months start on ${present}${later === present ? "" : `; after this month on ${later}`}. This month ends on ${timeIn(billing)(billing.period.end)}.`;
 }
 
 const included = ({ allowances, overrides }) => h("div", {}, Object.entries(allowances).map(([code, one]) =>

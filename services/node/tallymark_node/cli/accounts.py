@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime as dt
+
 import click
 
 from tallymark_node.cli import erasures, joins
@@ -68,7 +70,8 @@ async def billing(
 ) -> None:
     """Show the billing month of ACCOUNT, or set it with --day and --zone.
 
-    A change takes effect at the end of the current billing month.
+    A change takes effect at the end of the current billing month. Setting the same day again keeps the time
+    of day that a subscription's anchor has set.
     """
     import msgspec
 
@@ -84,13 +87,14 @@ async def billing(
     if options.as_json:
         output.document(
             found
-            and msgspec.structs.asdict(found)
+            and msgspec.to_builtins(found)
             | {"period": output.period_json(found.period.start_ns, found.period.end_ns)}
         )
     elif found is None:
         output.line("the account has no billing day: each metric's own billing period applies")
     else:
-        present, later = f"{found.day}, {found.time_zone}", f"{found.next_day}, {found.next_time_zone}"
+        present = _start(found.day, found.time_of_day, found.time_zone)
+        later = _start(found.next_day, found.next_time_of_day, found.next_time_zone)
         month = output.span(found.period.start_ns, found.period.end_ns, transitions(found.time_zone))
         output.facts(
             [
@@ -99,3 +103,7 @@ async def billing(
                 *([("next month", later)] if later != present else []),
             ]
         )
+
+
+def _start(day: int, time_of_day: dt.time, zone: str) -> str:
+    return f"{day}, {zone}" if time_of_day == dt.time() else f"{day} at {time_of_day:%H:%M:%S}, {zone}"

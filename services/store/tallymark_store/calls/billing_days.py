@@ -6,9 +6,10 @@ import functools
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.anchors import Anchor
-from tallymark_protocol.periods.bill_periods import line_ranges
-from tallymark_protocol.periods.boundaries import month_of
+from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
+from tallymark_protocol.periods.boundaries import day_of, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable, transitions
 from tallymark_store.calls.bills.adjustments import last_closed
@@ -91,7 +92,8 @@ def subscription_billing(
     if clock_ns and partition.judged.rules.version < TERMS:
         raise UnavailableError("a store in the cluster doesn't support anchors yet: finish the upgrade")
     if from_ns < at_once_ns:
-        from_ns = min(_earliest_start(partition, account, from_ns, now_ns, sealing_ns), at_once_ns)
+        billing = Billing(from_ns, day, zone, clock_ns=clock_ns)
+        from_ns = min(_earliest_start(partition, account, billing, now_ns, sealing_ns), at_once_ns)
     if set_ns is None:
         set_ns = _set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
@@ -104,8 +106,11 @@ def _set_ns(partition: Partition, reads: PartitionReads, account: int, from_ns: 
     return now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0
 
 
-def _earliest_start(partition: Partition, account: int, from_ns: int, now_ns: int, sealing_ns: int) -> int:
-    """Return the first instant from `from_ns` on at which a billing moves nothing that is settled."""
+def _earliest_start(
+    partition: Partition, account: int, billing: Billing, now_ns: int, sealing_ns: int
+) -> int:
+    """Return the first instant from a billing's start on at which it would move nothing that is settled."""
+    from_ns = billing.from_ns
     while True:
         until_ns = max(
             _stored_until(partition, account, from_ns),
@@ -114,7 +119,12 @@ def _earliest_start(partition: Partition, account: int, from_ns: int, now_ns: in
             fixed_usage_until(partition, account, from_ns, now_ns, sealing_ns),
         )
         if until_ns <= from_ns:
-            return from_ns
+            closing_ns = _closing_ns(partition, account, billing._replace(from_ns=from_ns))
+            if closing_ns < from_ns:
+                return from_ns
+            until_ns = min(
+                closing_ns + 1, day_of(from_ns, billing.zone).end_ns
+            )  # the bills may get other names
         from_ns = next_microsecond(until_ns - 1)
 
 
@@ -140,6 +150,16 @@ def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
     ]
     changes = [fold.corrections.adjustments[name][1].change for name in fold.bills.details]
     return max([0, *ends, *(one.end_ns for one in changes if one.account_id == account)])
+
+
+def _closing_ns(partition: Partition, account: int, billing: Billing) -> int:
+    """Return up to when a closing has closed bills, if it would cover a bill that a billing makes; else -1."""
+    closings, former = partition.fold.bills.closed.closings, partition.fold.billings.months_of(account)
+    months = AccountMonths([*(one for one in former.billings if one.from_ns < billing.from_ns), billing])
+    cut, first = bill_at(months, billing.from_ns - 1), bill_at(months, billing.from_ns)
+    bills = [first] if cut.end_ns == bill_at(former, billing.from_ns - 1).end_ns else [cut, first]
+    covering = (one for bill in bills for one in closings.get(bill.month, ()) if one.covers(account, bill))
+    return max((one.end.ended_ns for one in covering), default=-1)
 
 
 def _closed_lines_until(partition: Partition, account: int) -> int:

@@ -210,7 +210,14 @@ class EntitlementCalls:
             months.month_at(at_ns, functools.partial(month_of, zone=UTC)),
         )
         return BillingResult(
-            present.day, present.zone.name, month.start_ns, month.end_ns, last.day, last.zone.name
+            present.day,
+            present.zone.name,
+            month.start_ns,
+            month.end_ns,
+            last.day,
+            last.zone.name,
+            clock_ns=present.clock_ns,
+            next_clock_ns=last.clock_ns,
         )
 
     async def _billed_months(self, partition: Partition, call: BillingMonths) -> MonthsPage:

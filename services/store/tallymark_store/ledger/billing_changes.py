@@ -49,7 +49,7 @@ def billing_change(
 
     The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on, or at once if
     `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier. An account
-    that keeps its day keeps its time of day, unless `since_ns` begins a new month.
+    that keeps its day keeps its time of day.
 
     Raises:
         InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
@@ -61,7 +61,6 @@ def billing_change(
         next_microsecond(now_ns),
     )
     is_same = last is not None and (last.day, last.zone) == (day, zone)
-    clock_ns = 0
     is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns
     if last is None:
         from_ns = (
@@ -75,8 +74,6 @@ def billing_change(
         if is_same:
             return None
         from_ns = running_month(months, now_ns).end_ns
-        present = months.billing_at(from_ns - 1)
-        clock_ns = next((one.clock_ns for one in (last, present) if one and one.day == day), 0)
         set_ns = set_ns if set_ns < 0 else last.set_ns
     elif not is_today:
         raise InvalidRequestError(
@@ -91,6 +88,7 @@ def billing_change(
         )
     else:
         from_ns = at_once_ns
+    clock_ns = next((one.clock_ns for one in (last, months.billing_at(now_ns)) if one and one.day == day), 0)
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from tallymark_protocol.definitions.features import FeatureRecord, grants_metric, overage_metric
@@ -62,6 +63,7 @@ class Layout(NamedTuple):
     usage: list[Slot]
     features: list[Slot]
     has_adjustments: bool = True  # False: the lines are only some of a metric's, and not its last one
+    is_before_signup: bool = False  # whether the account's first billing month follows under the same name
 
 
 def subjects_of(store: Store, partition: Partition) -> list[Subject]:
@@ -202,7 +204,7 @@ class Layouts:
             return self.common
         floor_ns = self._floor_ns
         key = tuple(
-            (max(one.from_ns, floor_ns), one.day, id(one.zone), max(one.set_ns, floor_ns))
+            (max(one.from_ns, floor_ns), one.day, one.clock_ns, id(one.zone), max(one.set_ns, floor_ns))
             for one in months.billings
         )
         found = self._known.get(key)
@@ -212,11 +214,18 @@ class Layouts:
 
     def _layouts(self, months: AccountMonths) -> list[Layout]:
         if self._line is not None:
-            return [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
-        return [
-            _layout(bill, self._has_ended(months, bill), [] if self._is_long else self._slots(months, bill))
-            for bill in bill_periods(months, self._spec, self._now_ns)
-        ]
+            found = [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
+        else:
+            found = [
+                _layout(
+                    bill, self._has_ended(months, bill), [] if self._is_long else self._slots(months, bill)
+                )
+                for bill in bill_periods(months, self._spec, self._now_ns)
+            ]
+        for at, (one, following) in enumerate(pairwise(found)):
+            if following.bill.is_own and not one.bill.is_own and one.bill.month == following.bill.month:
+                found[at] = one._replace(is_before_signup=True)
+        return found
 
     def filled(self, months: AccountMonths, layout: Layout) -> Layout:
         """Return a layout with its lines. The lines of a long period are made for one bill at a time."""

@@ -215,7 +215,7 @@ class BillsPage:
         months = fold.billings.months_of(account) if fold.billings.count else NO_BILLINGS
         layouts = self._layouts.of(months)
         own = self._adjustments_of(account, months, layouts) if fold.corrections.adjustments else []
-        is_kept = bool(own) or read.accounts is not None or account in self._joined
+        is_kept = bool(own) or read.accounts is not None
         found = []
         for outline in layouts:
             if len(layouts) > _BILLS_A_TURN:
@@ -226,13 +226,16 @@ class BillsPage:
                 layout,
                 keeps_empty=account in self._joined or (bool(own) and read.view >= View.REVIEW),
             )
-            if read.asked.by_line and read.accounts is not None:
+            is_omitted = outline.is_before_signup and read.view is View.SHOWN and not own
+            is_omitted = is_omitted and bool(self._partition.judged.ledger.subscriptions.of(account))
+            if read.asked.by_line and read.accounts is not None and not (is_omitted and is_empty(bill)):
                 bill = self._with_empty_lines(bill, layout)
             if self._has_plans:
                 plans = plan_lines(self._partition.judged.ledger, account, Period(bill.start_ns, bill.end_ns))
                 bill = msgspec.structs.replace(bill, plans=plans)
             if (
-                is_kept
+                (is_kept and not is_omitted)
+                or account in self._joined
                 or not is_empty(bill)
                 or bill.present is not None
                 or (read.view is View.CLOSING and self._counts(bill, layout))
