@@ -52,6 +52,12 @@ async def test_support_finds_a_member_and_raises_adds_and_removes_caps(world):
     raised = (await caps_of(client))["member", "account"]
     assert raised.cap == msgspec.structs.replace(MEMBER, amounts={"member-2": 70})
     assert raised.expires_at.isoformat() == "2126-01-01T00:00:00+00:00"
+    await client.caps.set("acme", "api", MEMBER)
+    await client.caps.set("acme", "api", raised.cap, expires_at=raised.expires_at)
+    await page.click("End now")
+    await page.click("Yes, end now")
+    await page.text_with("Remove")
+    assert (await caps_of(client))["member", "account"].cap == MEMBER
     await page.click("Remove")
     await page.click("Yes, remove")
     await page.text_with("per member, alerts at 100 %\n\tthe plan")

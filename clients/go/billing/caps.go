@@ -101,7 +101,8 @@ type RemoveCapRequest struct {
 	Account    string `json:"account"`
 	Feature    string `json:"feature"`
 	Code       string `json:"code"`
-	ByCustomer bool   `json:"by_customer"` // as in SetCapRequest
+	ByCustomer bool   `json:"by_customer"`         // as in SetCapRequest
+	Temporary  bool   `json:"temporary,omitempty"` // end only a cap with ExpiresAt; the cap that it replaced holds again
 }
 
 // List returns the caps that hold for an account, with what is used and left of each.

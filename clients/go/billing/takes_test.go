@@ -57,9 +57,12 @@ func TestCapsRefuseTakesAndReservations(t *testing.T) {
 	caps, err = client.Caps.Set(ctx, billing.SetCapRequest{Account: account, Feature: "go_ai", Cap: lifted, ExpiresAt: end})
 	must(t, err)
 	equal(t, []any{caps[0].Cap, caps[0].ExpiresAt, caps[0].Left}, []any{lifted, end, ""})
-	caps, err = client.Caps.Remove(ctx, billing.RemoveCapRequest{Account: account, Feature: "go_ai", Code: "member"})
+	caps, err = client.Caps.Remove(ctx, billing.RemoveCapRequest{Account: account, Feature: "go_ai", Code: "member", Temporary: true})
 	must(t, err)
 	equal(t, caps[0].Cap, member)
+	if _, err = client.Caps.Remove(ctx, billing.RemoveCapRequest{Account: account, Feature: "go_ai", Code: "member"}); err == nil {
+		t.Fatal("the plan's cap was removed")
+	}
 
 	for _, setsCaps := range []bool{false, true} {
 		token, err := client.Token(ctx, billing.TokenRequest{Account: account, SetsCaps: setsCaps})

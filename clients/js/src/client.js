@@ -295,8 +295,8 @@ export class Client {
     },
     set: async (account, feature, cap, { expiresAt, byCustomer, ...options } = {}) =>
       (await this.#write("/v1/caps", { document: { account: accountText(account), feature, cap, expiresAt, byCustomer } }, options, "PUT")).caps,
-    remove: async (account, feature, code, { byCustomer, ...options } = {}) =>
-      (await this.#write("/v1/caps/remove", { document: { account: accountText(account), feature, code, byCustomer } }, options)).caps,
+    remove: async (account, feature, code, { byCustomer, temporary, ...options } = {}) =>
+      (await this.#write("/v1/caps/remove", { document: { account: accountText(account), feature, code, byCustomer, temporary } }, options)).caps,
   };
 
   // Plans and subscriptions

@@ -249,8 +249,8 @@ export interface Caps {
   list(account: Account | null, feature?: string | null, options?: { value?: string | undefined; limit?: number | undefined }): Promise<CapState[]>;
   /** Gives an account a cap until `expiresAt`, in place of the feature's or the plan's cap with the same code. Returns its caps of the feature. */
   set(account: Account, feature: string, cap: Cap, options?: CapOptions & { expiresAt?: Instant | undefined }): Promise<CapState[]>;
-  /** Removes a cap that `set` has given an account. Returns its caps of the feature. */
-  remove(account: Account, feature: string, code: string, options?: CapOptions): Promise<CapState[]>;
+  /** Removes a cap that `set` has given an account. With `temporary`, only a cap with `expiresAt` ends. Returns its caps of the feature. */
+  remove(account: Account, feature: string, code: string, options?: CapOptions & { temporary?: boolean | undefined }): Promise<CapState[]>;
 }
 
 export type Limit = "hard" | "soft";

@@ -410,8 +410,10 @@ test("an account's cap is set and removed, by a customer only with a token that 
   await admin.features.create({ code: "budgeted", draws: [{ metric: await newMetric() }], default: { amount: 5, limit: "soft" } });
   const budget = { code: "budget", amount: 20, every: "month", counts: "overage" };
   const expiresAt = new Date((Math.floor(Date.now() / 1000) + 3600) * 1000);
+  await admin.caps.set("thrifty", "budgeted", { ...budget, amount: 10 });
   const [set] = await admin.caps.set("thrifty", "budgeted", budget, { expiresAt });
   assert.deepEqual([set.source, set.left, new Date(set.expiresAt)], ["account", "20", expiresAt]);
+  assert.equal((await admin.caps.remove("thrifty", "budgeted", "budget", { temporary: true }))[0].left, "10");
   assert.deepEqual(await admin.caps.remove("thrifty", "budgeted", "budget"), []);
   await assert.rejects(admin.caps.set("thrifty", "budgeted", budget, { expires: expiresAt }), /no option expires/);
 

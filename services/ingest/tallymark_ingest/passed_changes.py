@@ -54,7 +54,8 @@ def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
             return entry("billing_set", identity, call.account_id, [], f"day {call.day} in {call.zone}")
         if isinstance(call, CapSet):
             kind = "cap_remove" if call.cap is None else "cap_set"
-            subject = f"{call.code}, by the customer" if call.by_customer else call.code
+            subject = f"{call.code}, temporary" if call.cap is None and call.expires_ns else call.code
+            subject += ", by the customer" if call.by_customer else ""
             return entry(kind, identity, call.account_id, [grants_metric(call.feature)], subject)
         if isinstance(call, EventVoid):  # the leader adds the event's place as the subject
             kind, event = "void" if call.amendment is None else "amend", call.event

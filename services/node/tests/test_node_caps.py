@@ -259,6 +259,25 @@ async def test_plans_and_raises_keep_what_was_used(site):
     assert [bool(await site.take(41)), bool(await site.take(40))] == [False, True]
 
 
+async def test_a_temporary_cap_ends_alone_and_only_for_whoever_has_set_it(site):
+    caps, end = site.client.caps, at(3, 20)
+    await site.define(DAILY)
+    await site.take(30)
+    token = await site.client.keys.token("acme", sets_caps=True)
+    async with AsyncClient(site.node.address, key=token) as customer:
+        for caller, amount in ((caps, 100), (customer.caps, 40)):
+            await caller.set("acme", "api", Cap("daily", amount, "day"))
+            await caller.set("acme", "api", Cap("daily", 2 * amount, "day"), expires_at=end)
+        found = await customer.caps.remove("acme", "api", "daily", temporary=True)
+        assert [(one.source, one.left) for one in found] == [("account", 170), ("customer", 10)]
+        with pytest.raises(InvalidRequestError, match="a customer can't remove it"):
+            await customer.caps.remove("acme", "api", "daily", temporary=True)
+    for _ in range(2):
+        found = await caps.remove("acme", "api", "daily", temporary=True)
+        assert [(one.left, one.expires_at) for one in found] == [(70, None), (10, None)]
+    assert [one.left for one in await caps.remove("acme", "api", "daily")] == [20, 10]
+
+
 async def test_a_customer_sets_a_budget_for_overage(site):
     await site.define(Cap("daily", 2_000, "day"))
     await site.take(1_010)

@@ -13,6 +13,7 @@ from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.definitions.caps import check_cap, check_cap_code
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import CapList, CapSet, CapsResult
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.instants import Instant, instant_of_argument
 from tallymark_protocol.wire.codec import checked
@@ -97,12 +98,17 @@ class AsyncCaps:
         code: str,
         *,
         by_customer: bool = False,
+        temporary: bool = False,
         timeout: float | None = None,
     ) -> builtins.list[CapState]:
-        """Remove a cap that `set` has given an account, and return its caps of the feature. Raises as `set`."""
+        """Remove a cap that `set` has given an account, and return its caps of the feature. Raises as `set`.
+
+        With `temporary`, only a cap with `expires_at` ends, and the cap that it replaced holds again.
+        """
         check_cap_code(code)
         number = await self._client._number_of(account, timeout)
-        return await self._change(CapSet(number, feature, code, None, 0, by_customer), timeout)
+        expires_ns = TIME_END_NS - 1 if temporary else 0
+        return await self._change(CapSet(number, feature, code, None, expires_ns, by_customer), timeout)
 
     async def _change(self, call: CapSet, timeout: float | None) -> builtins.list[CapState]:
         async def attempt(_: Ask) -> CapsResult:

@@ -19,7 +19,7 @@ class CapSet(Message, frozen=True, tag="cap_set"):
     feature: str
     code: str
     cap: Cap | None  # None: remove it
-    expires_ns: int = 0  # 0: never
+    expires_ns: int = 0  # 0: never; any future instant in a removal: remove only a cap that expires
     by_customer: bool = False
     order: CallOrder = CallOrder()
 

@@ -57,6 +57,9 @@ class RemovedCap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     feature: str
     code: str
     by_customer: Annotated[bool, _BY_CUSTOMER] = False
+    temporary: Annotated[
+        bool, Meta(description="End only a cap with `expires_at`. The cap that it replaced holds again.")
+    ] = False
 
 
 class CapStateDocuments(msgspec.Struct, frozen=True):
@@ -113,6 +116,7 @@ async def remove_cap(context: ApiContext, call: Call) -> Answer:
         wanted.feature,
         wanted.code,
         by_customer=wanted.by_customer or call.grants.is_customer,
+        temporary=wanted.temporary,
         timeout=limits.CALL_SECONDS,
     )
     return await _answer(context, call, found)

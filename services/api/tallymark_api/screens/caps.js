@@ -102,8 +102,9 @@ function capTable(viewer, caps, place) {
   const rows = caps.map((one) => {
     const { feature, cap, source, expires_at: end } = one;
     const name = h("span", {}, cap.code, h("small", {}, `${feature}: ${capInWords(cap)}`));
+    const remove = (temporary) => () => changing("POST", "/v1/caps/remove", { account, feature, code: cap.code, by_customer: isCustomers(one), temporary });
     const actions = mayChange(viewer, one) && h("span", { class: "row" }, opening("Raise or lower", place, `Change the cap ${cap.code}`, () => amountForm(viewer, one)),
-      ["account", "customer"].includes(source) && sure("Remove", () => changing("POST", "/v1/caps/remove", { account, feature, code: cap.code, by_customer: isCustomers(one) })));
+      ["account", "customer"].includes(source) && (end ? sure("End now", remove(true)) : sure("Remove", remove(false))));
     return [cap.per ? name : withMeter(name, one), h("span", {}, badge((isCustomer ? FOR_CUSTOMER : SOURCES)[source], "plain"), end && h("small", {}, `until ${timeOf(end, zoneOf(feature))}`)),
       ...(cap.per ? [null, null, null, `by ${cap.per}, below`] : usageCells(viewer, feature, one)), actions];
   });

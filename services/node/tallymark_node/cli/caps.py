@@ -87,11 +87,16 @@ async def set_(
 @click.argument("feature")
 @click.argument("code")
 @_BY_CUSTOMER
+@click.option(
+    "--temporary", is_flag=True, help="End only a cap with --expires. The cap that it replaced holds again."
+)
 @client_command
-async def remove(options: Options, account: int | str, feature: str, code: str, by_customer: bool) -> None:
+async def remove(
+    options: Options, account: int | str, feature: str, code: str, by_customer: bool, temporary: bool
+) -> None:
     """Remove ACCOUNT's own cap CODE, and show the caps that remain. A feature's or a plan's cap with this code holds again."""
     async with connected(options) as client:
-        found = await client.caps.remove(account, feature, code, by_customer=by_customer)
+        found = await client.caps.remove(account, feature, code, by_customer=by_customer, temporary=temporary)
         decimals = await feature_decimals(client)
     _report(options, found, decimals)
 

@@ -10,7 +10,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import CapSet
 from tallymark_protocol.model import Cap
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.caps.sources import caps_of
+from tallymark_store.ledger.caps.sources import HeldCap, caps_of
 from tallymark_store.ledger.records import OwnCap, SetCaps
 
 
@@ -18,6 +18,7 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
     """Return the record for a call; None where the account has what the call asks for. Raises InvalidRequestError.
 
     A cap with an end stands in front of the cap without one that has its code. A cap without an end replaces both.
+    A removal removes both, or with `expires_ns` only the cap with an end.
     """
     record = ledger.features[place]
     if record.books is None:
@@ -44,20 +45,27 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
                 raise InvalidRequestError(
                     f"a customer's cap can't be higher than the cap {other.cap.code!r}, which counts the same usage"
                 )
-    elif len(new) == len(old) and (
-        source := next((one.source for one in others if one.cap.code == call.code), None)
-    ):
-        raise InvalidRequestError(
-            f"the cap {call.code!r} is the {source}'s, so a customer can't remove it"
-            if call.by_customer
-            else f"the cap {call.code!r} is the {source}'s: to lift it for this account, set it without an amount"
-        )
+    elif new == old:
+        _check_removal(call, others)
     if len({one.cap.code for one in new if one.by_customer == call.by_customer}) > limits.CAPS_MAX:
         raise InvalidRequestError(f"an account has at most {limits.CAPS_MAX} caps of its own for a feature")
     if call.by_customer and call.cap is not None:
         _check_customer(ledger, call.account_id, record.uid, old, new)
     new.sort(key=lambda one: (one.by_customer, one.cap.code, one.expires_ns))
     return None if new == old else SetCaps(call.account_id, record.uid, new)
+
+
+def _check_removal(call: CapSet, others: list[HeldCap]) -> None:
+    """Refuse a removal that has found nothing to remove, if it names a cap that goes on holding."""
+    named = next((one for one in others if one.cap.code == call.code), None)
+    if named is None or (call.expires_ns and not named.expires_ns):  # the temporary cap is over already
+        return
+    why = (
+        ", so a customer can't remove it"
+        if call.by_customer
+        else ": to lift it for this account, set it without an amount"
+    )
+    raise InvalidRequestError(f"the cap {call.code!r} is the {named.source}'s{why}")
 
 
 def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]) -> None:
