@@ -15,6 +15,9 @@ const SWEEP_MS = 250;
 const WANTED_MS = 4_000n; // a share is wanted for this long at the observed rate
 const OBSERVED_MS_MIN = 250; // so a burst makes a share at most 16 times as large as what it took
 const FAILED_PAUSE_MS = 10_000; // after the server has refused to make a share
+const CHECK_MS = 400; // between two checks of the shares in use, so that a change ends them within a second
+const CHECK_CALL_MS = 1_000;
+const CHECKED_MAX = 1_000; // shares in one request
 const RESERVED_MS = 900_000; // after which the server ends a share itself
 
 class Lane {
@@ -48,6 +51,7 @@ export class LocalTakes {
   #lanes = 0;
   #shares = 0;
   #sweeper;
+  #checkFromMs = 0; // Infinity while a check is under way
   #calls = new Set(); // an AbortController for each request under way
   #isClosed = false;
   #isAborted = false;
@@ -137,6 +141,28 @@ export class LocalTakes {
       if (!owner.lanes.size && !owner.work.size && !owner.yielding) this.#accounts.delete(name);
     }
     if (!this.#accounts.size) this.#sweeper = void clearInterval(this.#sweeper);
+    else if (nowMs >= this.#checkFromMs) this.#check(nowMs);
+  }
+
+  /** Ends the shares that their accounts' terms no longer cover. Without an answer, a share lasts for its usable time. */
+  async #check(nowMs) {
+    const inUse = [...this.#accounts.values()].flatMap((owner) => [...owner.lanes.values()].filter((lane) => lane.share).map((lane) => [owner, lane, lane.share]));
+    let nextMs = nowMs + CHECK_MS;
+    this.#checkFromMs = Infinity;
+    try {
+      while (inUse.length) {
+        const asked = inUse.splice(0, CHECKED_MAX);
+        const shares = asked.map(([, { account, metric }, { feature, rate }]) => ({ account, metric, feature, rate }));
+        for (const position of (await this.#post("/v1/shares/check", { shares }, { timeoutMs: CHECK_CALL_MS, isRead: true })).ended) {
+          const [owner, lane] = asked[position];
+          lane.askFromMs = Math.max(lane.askFromMs, performance.now() + IDLE_MS);
+          this.#retire(owner, lane);
+        }
+      }
+    } catch (error) {
+      if (error.status === 404) nextMs += FAILED_PAUSE_MS; // a server of an earlier release
+    }
+    this.#checkFromMs = nextMs;
   }
 
   #renew(owner, lane, nowMs) {
@@ -172,7 +198,7 @@ export class LocalTakes {
     this.#retire(owner, lane);
     lane.share = share;
     this.#sweeper?.ref?.();
-    if (owner.yielding || this.#isClosed) this.#retire(owner, lane);
+    if (owner.yielding || this.#isClosed || performance.now() < lane.askFromMs) this.#retire(owner, lane);
     return undefined;
   }
 
@@ -194,11 +220,11 @@ export class LocalTakes {
     if (!this.#isClosed) this.#tracker.notes?.delete(id); // it has expired, or nobody can release it
   }
 
-  async #post(path, document) {
+  async #post(path, document, options) {
     const call = new AbortController();
     if (this.#isAborted) call.abort();
     this.#calls.add(call);
-    return this.#requests.call("POST", path, { document, timeoutMs: RESERVED_MS, signal: call.signal, isBackground: true }).finally(() => this.#calls.delete(call));
+    return this.#requests.call("POST", path, { document, timeoutMs: RESERVED_MS, signal: call.signal, isBackground: true, ...options }).finally(() => this.#calls.delete(call));
   }
 
   #report(what, cause) {

@@ -35,19 +35,18 @@ export class Share {
   #granted;
   #remaining;
   #left; // besides the share; null: unlimited
-  #rate;
   #serverOffsetMs;
   #renewalMs;
 
   constructor(answer, { id, places, sentMs, receivedMs }) {
     this.id = id;
     this.feature = answer.feature;
+    this.rate = answer.rate;
     this.places = places; // that a value may have
     this.untilMs = sentMs + 1_000 * answer.usableSeconds - ROUNDING_MS; // exclusive
     this.#answer = answer;
     this.#granted = this.#remaining = amountOf(answer.granted).amount;
     this.#left = answer.left === null ? null : amountOf(answer.left).amount;
-    this.#rate = BigInt(answer.rate);
     this.#serverOffsetMs = Date.parse(answer.now) + 1 - receivedMs;
     this.#renewalMs = sentMs + RENEWED_AT * 1_000 * answer.usableSeconds;
   }
@@ -78,7 +77,7 @@ export class Share {
   /** Subtracts a cost that the share covers, and returns the result of the take. */
   take(cost) {
     this.#remaining -= cost;
-    const left = this.#left === null ? null : amountText(this.#left + this.#remaining * this.#rate);
+    const left = this.#left === null ? null : amountText(this.#left + this.#remaining * BigInt(this.rate));
     return { allowed: true, left, resetsAt: this.#answer.resetsAt, reason: null, over: this.#answer.over, cap: null, message: "", retryAfter: null };
   }
 }

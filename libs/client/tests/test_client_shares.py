@@ -79,6 +79,16 @@ def test_a_recall_also_catches_a_share_on_its_way():
     assert [share.id for share in shares.releasable(1)] == ["first", "second"]
 
 
+def test_an_ended_share_takes_its_successor_along():
+    shares = holding(10)
+    take(shares, 5)
+    grant(shares, 100, name="second")
+    assert shares.in_use() == [(*ACME, "credits", 2)]
+    shares.end(shares.in_use(), 0)
+    assert (take(shares, 1), shares.in_use(), shares.due) == (None, [], [])
+    assert [share.id for share in shares.releasable(1)] == ["first", "second"]
+
+
 def test_holdings_are_bounded():
     shares = Shares()
     for account in [*range(HOLDINGS_MAX + 10)] * 2:

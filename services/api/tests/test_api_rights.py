@@ -26,6 +26,7 @@ from tallymark import (
     TallymarkError,
     last_billing_period,
 )
+from tallymark.limits.shares import InUse
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_node import dev
 from tallymark_node.config import Settings
@@ -296,6 +297,13 @@ RULES = {
         "",
         {"account": "acme", "metric": "gb", "id": "share", "wanted": 1},
         lambda c: c._share("acme", "gb", "share", 1),
+    ),
+    "POST /v1/shares/check": Rule(
+        "i",
+        "am",
+        "",
+        {"shares": [{"account": "acme", "metric": "gb", "feature": "plan", "rate": 1}]},
+        lambda c: c._ended_shares([InUse("acme", "gb", "plan", 1)]),
     ),
     "POST /v1/reservations": Rule(
         "i", "am", "", OF_PLAN | {"amount": 1}, lambda c: c.hold("acme", "plan", 1, id="1")

@@ -115,6 +115,7 @@ from tallymark_protocol.messages import (
     QueryTotals,
     RefusalsResult,
     ShareGet,
+    SharesCheck,
     SourcesKnown,
     StoreBills,
     StoreCaps,
@@ -301,6 +302,8 @@ class GatewayCalls:
             return await self._single_changes.set_level(call, self._core.metrics_revision)
         if isinstance(call, ShareGet):
             return await self._shares.answer(call, self._grants(connection))
+        if isinstance(call, SharesCheck):
+            return await self._shares.check(call)
         if isinstance(call, EventFind | EventVoid):
             voided = await self._single_changes.void(call, self.actor_of(connection))
             if voided.is_new:

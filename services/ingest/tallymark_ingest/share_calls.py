@@ -7,6 +7,7 @@ reservation against the end of its log, so a balance that has changed meanwhile 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ from tallymark_protocol.errors import (
     InvalidRequestError,
     LimitReachedError,
     NotAllowedError,
+    TallymarkError,
 )
 from tallymark_protocol.messages import (
     Call,
@@ -35,8 +37,11 @@ from tallymark_protocol.messages import (
     FeatureList,
     Share,
     ShareGet,
+    SharesCheck,
+    SharesEnded,
     StoreCaps,
     StoreEntitlement,
+    StoreShares,
     StoreSubscriptions,
     SubscriptionList,
     SubscriptionsResult,
@@ -47,11 +52,15 @@ from tallymark_protocol.rules.access import Grants, covers_feature
 from tallymark_protocol.rules.shares import highest_rate, share_size, usable_until_ns
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.auth.delegation import with_right_to_read
+from tallymark_runtime.server.connection import with_deadline
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock, TestClock
 
 _KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed
+_CHECK_S: Final = (
+    0.4  # for which a check waits for a leader, so that a silent one delays no other share's end
+)
 
 
 class _Drawing(msgspec.Struct, frozen=True):
@@ -63,7 +72,7 @@ class _Drawing(msgspec.Struct, frozen=True):
 
 
 class ShareCalls:
-    """Answers ShareGet. `connected` returns a client of this cluster."""
+    """Answers ShareGet and SharesCheck. `connected` returns a client of this cluster."""
 
     def __init__(
         self,
@@ -114,6 +123,28 @@ class ShareCalls:
             return await self._reserve(call, drawing)
         except AlreadyExistsError:  # an earlier attempt may have made its reservation just now
             return await self._reserve(call, drawing)
+
+    async def check(self, call: SharesCheck) -> SharesEnded:
+        """Ask the accounts' leaders which shares have ended. Raises InvalidRequestError."""
+        if len(call.shares) > limits.SHARES_CHECKED_MAX:
+            raise InvalidRequestError(f"a call checks at most {limits.SHARES_CHECKED_MAX:,} shares")
+        by_partition = defaultdict[int, list[int]](list)
+        for position, share in enumerate(call.shares):
+            by_partition[partition_of(check_account_id(share.account_id), self._partition_count)].append(
+                position
+            )
+
+        async def ended_in(partition: int, positions: list[int]) -> list[int]:
+            question = StoreShares(partition, [call.shares[at] for at in positions])
+            try:
+                ended = set((await self._ask_leader(partition, question, SharesEnded)).positions)
+            except TallymarkError:  # shares outlast a failover, and the client soon asks again
+                return []
+            return [position for at, position in enumerate(positions) if at in ended]
+
+        with with_deadline(_CHECK_S):
+            found = await asyncio.gather(*(ended_in(*one) for one in by_partition.items()))
+        return SharesEnded(sorted(position for positions in found for position in positions))
 
     async def _reserve(self, call: ShareGet, drawing: _Drawing) -> Share:
         account, name, feature, rate = call.account_id, call.id, drawing.feature, drawing.rate

@@ -1,5 +1,6 @@
 """The shares that a server grants."""
 
+import asyncio
 import datetime as dt
 
 import pytest
@@ -12,11 +13,13 @@ from tallymark import (
     Client,
     DimensionFilter,
     Draw,
+    Event,
     Feature,
     MetricSchema,
     NotAllowedError,
     Plan,
 )
+from tallymark.limits.shares import InUse
 
 pytestmark = pytest.mark.ci
 
@@ -101,6 +104,75 @@ def test_a_share_ends_before_an_expiry_and_a_change_of_plan(client, share):
         found = share(account)
         ends = dt.datetime.fromisoformat(found["now"]) + dt.timedelta(seconds=found["usable_seconds"])
         assert abs(ends - soon) < dt.timedelta(milliseconds=1)
+
+
+def test_a_share_ends_once_its_terms_no_longer_cover_it(client, share, api):
+    """And only then. The accounts lie in several partitions."""
+    for code, amount in (("much", 10**6), ("more", 10**7), ("little", 10)):
+        client.plans.create(Plan(code, {"credits": Allowance(amount)}))
+    client.grant("payer", "credits", 1)
+    of_plans = {
+        "cancelled": lambda name: client.cancel(name, when="now"),
+        "downgraded": lambda name: client.subscribe(name, "little", when="now"),
+        "newly capped": lambda name: client.caps.set(name, "credits", Cap("stop", 10**9, "day")),
+        "erased": client.accounts.erase,
+        "upgraded": lambda name: client.subscribe(name, "more"),
+        "leaves later": client.cancel,
+    }
+    of_grants = {
+        "lowered": lambda name: client.change_grant(name, "credits", "pack", amount=10),
+        "revoked": lambda name: client.change_grant(name, "credits", "pack", expires_at=1),
+        "joined": lambda name: client.accounts.join(name, into="payer"),
+        "untouched": lambda _: None,
+    }
+    changes = of_plans | of_grants
+    for name in changes:
+        if name in of_plans:
+            client.subscribe(name, "much")
+        else:
+            client.grant(name, "credits", 10**6, id="pack")
+        assert share(name, wanted=20_000)["granted"] == "20000"
+
+    def ended():
+        shares = [{"account": one, "metric": "calls", "feature": "credits", "rate": 1} for one in changes]
+        status, found, *_ = api("POST", "/v1/shares/check", {"shares": shares})
+        assert status == 200, found
+        return {[*changes][position] for position in found["ended"]}
+
+    assert ended() == set()
+    for name, change in changes.items():
+        change(name)
+    assert changes.keys() - ended() == {"upgraded", "leaves later", "untouched"}
+
+
+async def test_a_changed_feature_ends_the_shares_that_it_no_longer_covers(client, server):
+    client.metrics.create(MetricSchema(code="pages"))
+    client.features.create(Feature("print", [Draw("pages", 2)], Allowance(8_000)))
+    async with AsyncClient(server) as worker:
+        found = await worker._share("printer", "pages", "first", 100)
+        in_use = [InUse("printer", "pages", found.feature, found.rate)]
+        for rate, amount, ended in ((1, 8_000, []), (3, 8_000, [0]), (2, 199, [0]), (2, 200, [])):
+            client.features.update(Feature("print", [Draw("pages", rate)], Allowance(amount)))
+            assert await worker._ended_shares(in_use) == ended
+        client.features.delete("print")
+        assert await worker._ended_shares(in_use) == [0]
+
+
+async def test_a_worker_stops_after_a_cancellation_and_leaves_nothing_to_pay(client, server):
+    client.plans.create(Plan("paid", {"credits": Allowance(10**7)}))
+    client.ingest(Event("fraud", "tokens", 4_000))  # the default allowance
+    client.subscribe("fraud", "paid")
+    async with AsyncClient(server) as worker:
+        while not client.entitlement("fraud", "credits").held:
+            assert await worker.take("fraud", "tokens", 1_000, local=True)
+        client.cancel("fraud", when="now")
+        for _ in range(100):  # half of a share's usable time
+            if not (taken := await worker.take("fraud", "tokens", 1, local=True)):
+                break
+            await asyncio.sleep(0.05)
+    assert not taken
+    (line,) = client.bill("fraud").features
+    assert line.over == line.over_hard_limit
 
 
 async def test_a_key_for_some_metrics_needs_the_right_to_reserve(client, server, api):

@@ -184,6 +184,7 @@ TAKING = {
         START, step("warm"), AWAY, step("take", count=3, gives=3), KILL, step("hide_segments"), step("age_notes"), BACK, START, FLUSH,
         step("wait", seconds=2), step("holds_share", gives=True), step("hide_segments", hides=False), step("balance_is_served", gives=True),
     ],
+    "a new cap ends a share that is in use": [START, step("take", count=500, gives=500), step("warm"), step("cap_to_nothing"), step("is_refused_soon", gives=True)],
     "the server decides while the disk is full": [
         step("mount"), START, step("warm"), step("fill_disk"), step("take", count=500, gives=500), FLUSH, step("balance_is_served", gives=True),
     ],

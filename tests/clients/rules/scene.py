@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from tallymark import AggType, MetricSchema
+from tallymark import AggType, Cap, MetricSchema
 from tallymark.tracking import resending
 from tallymark_protocol.periods.boundaries import ALL_TIME
 
@@ -195,6 +195,14 @@ class Scene:
             await self.take(5)
         await self.take(20)
 
+    async def is_refused_soon(self):
+        """Take so slowly that a share is never idle. Return whether a refusal comes before its usable time is over."""
+        for _ in range(15):
+            if not await self.take(1):
+                return True
+            await asyncio.sleep(0.3)
+        return False
+
     async def hold(self):
         assert await self._ask("hold", account="acme")
 
@@ -239,6 +247,9 @@ class Scene:
 
     async def revoke(self):
         await self._admin.keys.revoke("narrow")
+
+    async def cap_to_nothing(self):
+        await self._admin.caps.set("acme", "api", Cap("stop", 0, "day"))
 
     async def erase(self):
         await self._admin.accounts.erase("acme")

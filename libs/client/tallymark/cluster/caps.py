@@ -13,9 +13,9 @@ from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.definitions.caps import check_cap, check_cap_code
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import CapList, CapSet, CapsResult
-from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.instants import Instant, instant_of_argument
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.wire.codec import checked
 
 

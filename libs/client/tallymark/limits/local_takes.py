@@ -9,8 +9,9 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import math
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -20,10 +21,11 @@ from tallymark.answers.entitlements import Taken
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.gateways import backoff_seconds
 from tallymark.events.calls import AsyncIngestCalls
-from tallymark.limits.shares import HeldShare, Request, Shares
+from tallymark.limits.shares import HeldShare, InUse, Request, Shares
 from tallymark.tracking.entries import plain_account, plain_text
 from tallymark.tracking.queues import BATCH_EVENTS_MAX, OutboxFullError, held_briefly
 from tallymark.tracking.tracker import Signal, Tracker, cancel_all, start_task
+from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import end_event
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -39,6 +41,9 @@ _log = logging.getLogger("tallymark")
 _SWEEP_S: Final = 0.25
 _HURRY_S: Final = 0.005  # between two steps while a caller waits for releases
 _CALL_S: Final = 5.0
+_CHECK_S: Final = 0.4  # between two checks of the usable shares, so that a change ends them within a second
+_CHECK_CALL_S: Final = 1.0
+_REFUSED_CHECK_S: Final = 10.0  # from a refused check to the next one
 _ACCOUNTS: Final = (str, int)
 
 
@@ -48,14 +53,24 @@ class _Ask(Protocol):
     ) -> Share: ...
 
 
+class _Check(Protocol):
+    async def __call__(self, shares: Sequence[InUse], *, timeout: float) -> list[int]: ...
+
+
 class LocalTakes:
     """The local takes of one client, as long as its tracker lives. Make it on the client's loop."""
 
     def __init__(
-        self, client: AsyncIngestCalls, ask: _Ask, tracker: Tracker, monotonic_ns: Callable[[], int]
+        self,
+        client: AsyncIngestCalls,
+        ask: _Ask,
+        check: _Check,
+        tracker: Tracker,
+        monotonic_ns: Callable[[], int],
     ) -> None:
         self._client = client
         self._ask = ask
+        self._check = check
         self.tracker = tracker
         self._monotonic_ns = monotonic_ns
         self._loop = asyncio.get_running_loop()
@@ -68,6 +83,7 @@ class LocalTakes:
         self._recalls = Counter[Account]()  # the takes that wait for an account's shares to be released
         self._releasing: list[HeldShare] = []  # until `_shares` has forgotten them
         self._is_released = False  # whether the server has ended these
+        self._check_at = 0.0  # on the loop's clock; infinite while a check is under way
         self._last_refusal = ""  # of a request; each text is logged once in a row
         self._due, self._progress = Signal(), Signal()
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -134,6 +150,7 @@ class LocalTakes:
     def resume(self) -> None:
         """Start the tasks, or start them again after the loop's owner has cancelled them."""
         cancel_all([*self._tasks])
+        self._check_at = 0.0
         self._start(self._run())
         for name, request in self._requests.items():
             self._start(self._request(name, request))
@@ -186,6 +203,9 @@ class LocalTakes:
             shares.recall(None if self._releases_all else self._recalls, now_ns)
         if sweeps:
             shares.sweep(now_ns)
+            if self._loop.time() >= self._check_at and (in_use := shares.in_use()):
+                self._check_at = math.inf
+                self._start(self._check_all(in_use))
         for request in () if self._releases_all else shares.requests(now_ns):
             name = f"share-{self._client._rng.getrandbits(96):024x}"
             self._open[request.holding.subject[0]] += 1
@@ -221,6 +241,22 @@ class LocalTakes:
             partial(self._shares.receive, request, name, answer, sent_ns=sent_ns, now_ns=now_ns)
         )
         self._due.notify()
+
+    async def _check_all(self, in_use: list[InUse]) -> None:
+        """End the shares that the server finds uncovered. Without an answer, a share lasts for its usable time."""
+        next_at = self._loop.time() + _CHECK_S
+        try:
+            for first in range(0, len(in_use), limits.SHARES_CHECKED_MAX):
+                asked = in_use[first : first + limits.SHARES_CHECKED_MAX]
+                positions = set(await self._check(asked, timeout=_CHECK_CALL_S))
+                if ended := [one for at, one in enumerate(asked) if at in positions]:
+                    self._results.append(partial(self._shares.end, ended, self._monotonic_ns()))
+                    self._due.notify()
+        except InvalidRequestError:  # a server of an earlier release
+            next_at += _REFUSED_CHECK_S
+        except TallymarkError as error:
+            _log.debug("shares weren't checked: %s", error.message)
+        self._check_at = next_at
 
     async def _release(self, shares: list[HeldShare]) -> None:
         events = [

@@ -71,6 +71,15 @@ class Request(NamedTuple):
     largest: int  # the largest take that the share should cover
 
 
+class InUse(NamedTuple):
+    """What the server checks of usable shares."""
+
+    account: Account
+    metric_code: str
+    feature: str
+    rate: int
+
+
 class Shares:
     """The shares of one client.
 
@@ -193,9 +202,27 @@ class Shares:
         named = None if accounts is None else set(accounts)
         for holding in self._holdings.values():
             if named is None or holding.subject[0] in named:
-                self._retired.update(dict.fromkeys(holding.shares))
-                holding.shares = []
-                holding.ask_ns = max(holding.ask_ns, now_ns + IDLE_NS)
+                self._recall(holding, now_ns)
+
+    def in_use(self) -> list[InUse]:
+        """Return the usable shares, for a check by the server."""
+        found = (
+            InUse(*subject, share.answer.feature, share.answer.rate)
+            for subject, holding in self._holdings.items()
+            for share in holding.shares
+        )
+        return [*dict.fromkeys(found)]
+
+    def end(self, ended: Iterable[InUse], now_ns: int) -> None:
+        """Recall the shares that the server has found uncovered, with their successors."""
+        for one in ended:
+            if (holding := self._holdings.get((one.account, one.metric_code))) is not None:
+                self._recall(holding, now_ns)
+
+    def _recall(self, holding: Holding, now_ns: int) -> None:
+        self._retired.update(dict.fromkeys(holding.shares))
+        holding.shares = []
+        holding.ask_ns = max(holding.ask_ns, now_ns + IDLE_NS)
 
     def releasable(self, finished: int) -> list[HeldShare]:
         """Return the retired shares whose events are among the first `finished` ones, which are stored."""

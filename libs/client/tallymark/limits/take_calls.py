@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -17,12 +17,21 @@ from tallymark.connections.account_numbers import Account
 from tallymark.events.sender import Flight, hold_chunks
 from tallymark.limits.local_takes import LocalTakes
 from tallymark.limits.reservations import name_of
+from tallymark.limits.shares import InUse
 from tallymark.limits.unanswered_takes import UnansweredTakes, is_stored
 from tallymark.tracking.calls import AsyncTrackCalls
 from tallymark.tracking.entries import Refund, Withdrawal, plain_account, plain_text
 from tallymark.tracking.queues import held_briefly
 from tallymark_protocol.errors import InvalidRequestError, OutcomeUnknownError, Reason, TallymarkError
-from tallymark_protocol.messages import Share, ShareGet, TakeRefund, TakeRefunded
+from tallymark_protocol.messages import (
+    Share,
+    ShareGet,
+    SharesCheck,
+    SharesEnded,
+    SharesInUse,
+    TakeRefund,
+    TakeRefunded,
+)
 from tallymark_protocol.model import DeliveryMode, Event, EventId
 from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 
@@ -113,7 +122,9 @@ class AsyncTakeCalls(AsyncTrackCalls):
         tracker = self._start_tracker()
         if self._local_takes is None:
             self._ready()
-            self._local_takes = LocalTakes(self, self._share, tracker, self._track_options.monotonic_ns)
+            self._local_takes = LocalTakes(
+                self, self._share, self._ended_shares, tracker, self._track_options.monotonic_ns
+            )
         return self._local_takes
 
     async def _take_beside_shares(
@@ -242,3 +253,11 @@ class AsyncTakeCalls(AsyncTrackCalls):
         asked = ShareGet(number, metric_code, name_of(name), wanted, covered)
         found: Share = await self._call_new(asked, Share, timeout)
         return found
+
+    async def _ended_shares(self, shares: Sequence[InUse], *, timeout: float | None = None) -> list[int]:
+        """Return the positions of the shares that their accounts' terms no longer cover."""
+        asked = SharesCheck(
+            [SharesInUse(await self._number_of(one.account, timeout), *one[1:]) for one in shares]
+        )
+        found: SharesEnded = await self._call_new(asked, SharesEnded, timeout)
+        return found.positions

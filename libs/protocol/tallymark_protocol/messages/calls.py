@@ -85,6 +85,8 @@ Call = (
     | features.FeatureList
     | features.Entitlement
     | features.ShareGet
+    | features.SharesCheck
+    | features.StoreShares
     | plans.PlanCall
     | plans.SubscriptionCall
     | plans.StoreSubscriptions

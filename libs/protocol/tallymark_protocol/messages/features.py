@@ -112,3 +112,31 @@ class Share(Message, frozen=True):
     now_ns: int
     count_only: bool  # whether each event takes 1 of `granted`, whatever its value
     rate: int = 1  # how much of the feature is reserved for each 1 of `granted`
+
+
+class SharesInUse(Message, frozen=True):
+    """A client's shares of one account and metric. The last two fields are those of their `Share`."""
+
+    account_id: int
+    metric_code: str
+    feature: str
+    rate: int
+
+
+class SharesCheck(Message, frozen=True, tag="shares_check"):
+    """Ask which shares their accounts' terms no longer cover. The answer is a SharesEnded."""
+
+    shares: list[SharesInUse]
+
+
+class StoreShares(Message, frozen=True, tag="store_shares"):
+    """Pass a SharesCheck on to the leader of some of its accounts."""
+
+    partition: int
+    shares: list[SharesInUse]
+
+
+class SharesEnded(Message, frozen=True):
+    """The answer to SharesCheck. Shares whose leader doesn't answer in time haven't ended."""
+
+    positions: list[int]  # in the call's list

@@ -116,6 +116,7 @@ from tallymark_protocol.messages import (
     SeparateRequest,
     SettleRequest,
     ShareGet,
+    SharesCheck,
     Subscribe,
     SubscriberCount,
     SubscriberList,
@@ -207,6 +208,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     BillingSet: frozenset({Right.CREDIT}),
     BillingMonths: frozenset({Right.READ}),
     ShareGet: frozenset({Right.INGEST}),
+    SharesCheck: frozenset({Right.INGEST}),
     IngestCheck: frozenset({Right.INGEST}),
     TakeRefund: frozenset({Right.INGEST}),
     TakeWithdraw: frozenset({Right.INGEST}),  # and those to store its events
@@ -623,6 +625,8 @@ def _check_accounts(grants: Grants, call: Call) -> None:
             check_accounts(grants, [call.account_id])
         case TakeRefund():
             check_accounts(grants, [call.account_id])
+        case SharesCheck():
+            check_accounts(grants, [one.account_id for one in call.shares])
         case (
             Subscribe()
             | SubscriptionCancel()
@@ -674,6 +678,8 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             check_metrics(grants, [call.metric_code])
         case LevelSet() | ShareGet() | TakeRefund():
             check_metrics(grants, [call.metric_code])
+        case SharesCheck():
+            check_metrics(grants, [one.metric_code for one in call.shares])
         case QueryBills():
             check_metrics(grants, [*(call.metrics or ()), *map(grants_metric, call.features or ())])
         case OperationsCheck():

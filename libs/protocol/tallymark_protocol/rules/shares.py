@@ -6,13 +6,18 @@ from collections.abc import Iterable
 
 from tallymark_protocol import limits
 from tallymark_protocol.messages import CapInfo, GrantBalance, SubscriptionInfo
-from tallymark_protocol.model import Draw
+from tallymark_protocol.model import Cap, Draw
 from tallymark_protocol.periods.instants import SECOND_NS
 
 
 def highest_rate(draw: Draw) -> int:
     """Return the most that 1 of a metric can use of its feature, and at least 1."""
     return max(draw.rate_of({}), *draw.rates.values(), 1)
+
+
+def allows_shares(caps: Iterable[Cap]) -> bool:
+    """Return whether no cap limits anything. Caps count by time and by property, which a share doesn't know."""
+    return all(cap.amount is None and not cap.amounts and not cap.per for cap in caps)
 
 
 def share_size(*, wanted: int, left: int | None, rate: int, caps: Iterable[CapInfo]) -> int:
@@ -22,9 +27,9 @@ def share_size(*, wanted: int, left: int | None, rate: int, caps: Iterable[CapIn
         wanted: by the client, in the metric's values.
         left: of the feature's grants, besides reservations; None: unlimited.
         rate: the metric's highest.
-        caps: those that hold for the account. They count by time and by property, which a share doesn't know.
+        caps: those that hold for the account.
     """
-    if any(one.cap.amount is not None or one.cap.amounts or one.cap.per for one in caps):
+    if not allows_shares(one.cap for one in caps):
         return 0
     most = (limits.VALUE_MAX // 2**20 if left is None else left) // limits.SHARE_DIVISOR // rate
     return min(wanted, most) if most >= limits.SHARE_MIN else 0

@@ -7,11 +7,13 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from tallymark.limits.shares import InUse
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
 from tallymark_api.routes.takes import account_of, stored_value
 from tallymark_documents import values
 from tallymark_documents.usage import Account
+from tallymark_protocol.limits import SHARES_CHECKED_MAX, VALUE_MAX
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 from tallymark_protocol.rules.access import Right
 
@@ -49,6 +51,34 @@ class ShareAnswer(msgspec.Struct, frozen=True, kw_only=True):
     now: Annotated[str, Meta(description="The server's time, by which the client times the share's events.")]
     count_only: Annotated[bool, Meta(description="Whether each event takes 1, whatever its value.")]
     rate: Annotated[int, Meta(description="The amount of the feature reserved for each unit of `granted`.")]
+
+
+class ShareInUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A share that a client answers takes from."""
+
+    account: Account
+    metric: str
+    feature: Annotated[str, Meta(description="As in the share.")]
+    rate: Annotated[int, Meta(ge=1, le=VALUE_MAX, description="As in the share.")]
+
+
+class SharesToCheck(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A client's usable shares."""
+
+    shares: Annotated[list[ShareInUse], Meta(max_length=SHARES_CHECKED_MAX)]
+
+
+class EndedShares(msgspec.Struct, frozen=True):
+    """The shares that must answer no more takes."""
+
+    ended: Annotated[list[int], Meta(description="Their positions in the request, from 0.")]
+
+
+async def check_shares(context: ApiContext, call: Call) -> Answer:
+    """Say which shares have ended."""
+    asked: SharesToCheck = call.document
+    shares = [InUse(values.account(one.account), one.metric, one.feature, one.rate) for one in asked.shares]
+    return Answer(200, EndedShares(await context.client._ended_shares(shares, timeout=limits.CALL_SECONDS)))
 
 
 async def share(context: ApiContext, call: Call) -> Answer:
@@ -93,5 +123,20 @@ ROUTES = [
         repeats=Repeats.BY_IDS,
         description="The server chooses the size. Store the events that you take from the share with `/v1/events`, then release "
         "the share with `/v1/reservations/settle`.",
+    ),
+    Route(
+        "POST",
+        "/v1/shares/check",
+        "Ask which shares have ended",
+        check_shares,
+        {200: EndedShares},
+        Permit(
+            (Right.INGEST,),
+            lambda call: [values.account(one.account) for one in call.document.shares],
+            lambda call: [one.metric for one in call.document.shares],
+        ),
+        body=SharesToCheck,
+        repeats=Repeats.HARMLESS,
+        description="A share ends when its account's terms no longer cover it. Ask twice a second.",
     ),
 ]

@@ -21,6 +21,7 @@ from tallymark_protocol.messages import (
     StoreFeatureUsage,
     StoreLevel,
     StoreMetric,
+    StoreShares,
     StoreSources,
     StoreStatus,
     StoreSubscriptions,
@@ -121,6 +122,8 @@ class Calls:
             return await self._commit_metrics(call)
         if isinstance(call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps):
             return await self._entitlements.answer(call)
+        if isinstance(call, StoreShares):
+            return self._entitlements.ended_shares(call)
         if isinstance(call, StoreBills):
             return await self._bills.answer(call)
         if isinstance(call, StoreWithdraw):

@@ -41,9 +41,11 @@ from tallymark_protocol.messages import (
     MonthsPage,
     RefusalList,
     RefusalsResult,
+    SharesEnded,
     StoreCaps,
     StoreEntitlement,
     StoreFeatureUsage,
+    StoreShares,
     StoreSubscriptions,
 )
 from tallymark_protocol.model import Allowance, PeriodType
@@ -67,6 +69,7 @@ from tallymark_store.ledger.balances import Balance, balances_in_force
 from tallymark_store.ledger.cap_changes import cap_change
 from tallymark_store.ledger.cap_states import cap_states, full_caps
 from tallymark_store.ledger.months import billed_months, months_of_account, months_with_usage
+from tallymark_store.ledger.shares import uncovered_shares
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
@@ -138,6 +141,14 @@ class EntitlementCalls:
         if isinstance(found, MonthsPage):
             return msgspec.structs.replace(found, rows=named(partition.judged.names, found.rows))
         return found
+
+    def ended_shares(self, call: StoreShares) -> SharesEnded:
+        """Say which shares have ended. The answer waits for no commit, because a share may always end early."""
+        partition = self._store.serving(call.partition)
+        judged = partition.judged
+        ended = {at for at, one in enumerate(call.shares) if judged.erased.offset_of(one.account_id) >= 0}
+        ended.update(uncovered_shares(judged.ledger, call.shares, self._now_ns(partition)))
+        return SharesEnded(sorted(ended))
 
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())

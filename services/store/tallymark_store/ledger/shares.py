@@ -1,0 +1,40 @@
+"""Decides whether an account's present terms cover the shares that clients answer takes from (ADR 39).
+
+The answer follows from the balance alone. So every kind of change ends a share, and no change has to report itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.messages import SharesInUse
+from tallymark_protocol.rules.shares import allows_shares, highest_rate
+from tallymark_store.ledger.state import Ledger
+
+
+def uncovered_shares(ledger: Ledger, shares: Sequence[SharesInUse], now_ns: int) -> Iterator[int]:
+    """Yield the positions of the shares from which a take might be allowed that the leader would refuse."""
+    draws = {
+        (draw.metric, record.feature.code): (place, highest_rate(draw))
+        for place, record in enumerate(ledger.features)
+        if not record.deleted
+        for draw in record.feature.draws
+    }
+    for position, share in enumerate(shares):
+        place, rate = draws.get((share.metric_code, share.feature), (-1, 0))
+        if (
+            place < 0
+            or rate > share.rate
+            or not _covers_reservations(ledger, share.account_id, place, now_ns)
+        ):
+            yield position
+
+
+def _covers_reservations(ledger: Ledger, account: int, place: int, now_ns: int) -> bool:
+    caps = ledger.caps
+    held = caps.held_by(account, place, now_ns) if caps is not None and place in caps.places else []
+    standing = ledger.standing(account, place, now_ns, now_ns)
+    reserved = ledger.reservations.total(account, place, now_ns)
+    has_enough = standing.left == UNLIMITED or standing.left >= reserved
+    return reserved > 0 and has_enough and allows_shares(one.cap for one in held)
