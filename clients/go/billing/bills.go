@@ -36,14 +36,24 @@ type Bill struct {
 	Adjustments []AdjustmentLine
 }
 
-// PlanLine is a part of a bill's period in which the account was on a plan.
+// PlanLine is a part of a bill's period in which the account was on a plan. In an adjustment, Quantity and Features are
+// differences.
 type PlanLine struct {
 	Plan      string
 	Version   int
 	Period    Period
 	Quantity  int64
-	IsTrial   bool `json:"is_trial"`
-	IsDefault bool `json:"is_default"` // the account had no subscription, so the default plan held
+	IsTrial   bool   `json:"is_trial"`
+	IsDefault bool   `json:"is_default"` // the account had no subscription, so the default plan held
+	Account   string // that had the plan: the bill's account, or a joined account
+	Features  []PlanFeature
+}
+
+// PlanFeature is the use of a feature during a plan line. Included is what the plan's own allowance covered.
+type PlanFeature struct {
+	Feature              string
+	Used, Included, Over string
+	OverHardLimit        string `json:"over_hard_limit"`
 }
 
 // GroupTotal is a total for some dimension values. A value is a string, nil for a missing property, or {"other": true}.
@@ -92,8 +102,9 @@ type AdjustmentLine struct {
 	Included      string // the change of what the feature's grants have covered
 	OverHardLimit string `json:"over_hard_limit"`
 	Groups        []GroupTotal
-	Correction    string // empty: the cause is late usage, a load, or several changes
-	IsRevert      bool   `json:"is_revert"`
+	Plans         []PlanLine // the differences of a feature's usage, or for the metric "tallymark.plans" of quantities
+	Correction    string     // empty: the cause is late usage, a load, or several changes
+	IsRevert      bool       `json:"is_revert"`
 }
 
 // BillsRequest chooses bills.

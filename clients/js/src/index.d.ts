@@ -538,6 +538,21 @@ export interface FeatureShare {
   over: Exact;
 }
 
+/** A part of a bill's period in which an account was on a plan. In an adjustment, `quantity` and `features` are differences. */
+export interface PlanLine {
+  plan: string;
+  version: number;
+  period: Period;
+  quantity: number;
+  isTrial: boolean;
+  /** True if the account had no subscription. */
+  isDefault: boolean;
+  /** The account that had the plan: the bill's account, or a joined account. */
+  account: string;
+  /** The usage that the plan's own allowance covered in `period`, and the overage. */
+  features: { feature: string; used: Exact; included: Exact; over: Exact; overHardLimit: Exact }[];
+}
+
 /** An account's quantities for one billing period, without prices. In each line, `accounts` lists the share of each joined account. */
 export interface Bill {
   account: string;
@@ -548,14 +563,13 @@ export interface Bill {
   closedAt: string | null;
   /** True while an operation or a recount is in progress: read the bill again. */
   isChanging: boolean;
-  /** Each part of the period in which the account was on a plan. `isDefault` means that it had no subscription. */
-  plans: { plan: string; version: number; period: Period; quantity: number; isTrial: boolean; isDefault: boolean }[];
+  plans: PlanLine[];
   usage: { metric: string; period: Period; total: Exact | null; count: number; groups: GroupTotal[] | null;
     accounts: { account: string; total: Exact | null; count: number }[] }[];
   features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[] })[];
-  /** Changes to earlier, closed bills. For a feature, the difference refers to its overage. */
+  /** Changes to earlier, closed bills. For a feature, the difference refers to its overage. The metric "tallymark.plans" changes seats. */
   adjustments: (TotalChange & { id: string; feature: string | null; included: Exact; overHardLimit: Exact; groups: GroupTotal[] | null;
-    correction: string; isRevert: boolean })[];
+    plans: PlanLine[]; correction: string; isRevert: boolean })[];
 }
 
 /** The result of `closeBills`, as numbers of bills. */

@@ -24,11 +24,12 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     hosts.py       how the programs that host a client fork, exit and run threads
 
 from tallymark import _former_paths
-from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, PlanLine, UsageLine
+from tallymark.answers.bills import AdjustmentLine, Bill, Closed, UsageLine
 from tallymark.answers.caps import CapState, CapUsage
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
 from tallymark.answers.failures import IngestError
+from tallymark.answers.feature_lines import FeatureLine, PlanLine
 from tallymark.answers.feature_usage import Billing, FeatureUsage, Refusal, Refusals
 from tallymark.answers.receipt import Original, Receipt, Rejection
 from tallymark.answers.results import (

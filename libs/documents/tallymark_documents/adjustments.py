@@ -10,6 +10,7 @@ from msgspec import Meta
 from tallymark import Adjustment, TotalChange
 from tallymark_documents import values
 from tallymark_documents.periods import interval
+from tallymark_documents.plan_lines import PlanLine, plan_line
 from tallymark_documents.usage import Interval
 
 
@@ -40,6 +41,12 @@ class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
         Meta(description="`bill`, `sender`, `credit_note` or `invoice`; null while the adjustment is open."),
     ]
     reference: str | None
+    plans: Annotated[
+        list[PlanLine],
+        Meta(
+            description="The differences of the bill's plan lines: of a feature, or for the metric `tallymark.plans` of quantities."
+        ),
+    ]
 
 
 def change_fields(change: TotalChange, decimals: int | None) -> dict[str, Any]:
@@ -61,4 +68,5 @@ def adjustment_fields(one: Adjustment, decimals: int | None) -> dict[str, Any]:
         "created_at": values.shown_instant(one.created_at),
         "settled_by": one.settled_by,
         "reference": one.reference or None,
+        "plans": [*map(plan_line, one.plans)],
     }

@@ -11,6 +11,7 @@ import tallymark
 from tallymark_documents import values
 from tallymark_documents.adjustments import AdjustmentOut, adjustment_fields
 from tallymark_documents.periods import interval
+from tallymark_documents.plan_lines import PlanLine, plan_line
 from tallymark_documents.usage import Interval
 from tallymark_documents.values import shown_group
 
@@ -71,19 +72,6 @@ class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
     ]
 
 
-class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A time in which the account was on a plan."""
-
-    plan: str
-    version: int
-    period: Interval
-    quantity: int
-    is_trial: bool
-    is_default: Annotated[
-        bool, Meta(description="The account had no subscription, so the default plan held.")
-    ]
-
-
 class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An account's quantities for one of its billing periods."""
 
@@ -110,9 +98,7 @@ def bill_document(bill: tallymark.Bill, *, is_for_customer: bool = False) -> Bil
         state=bill.state,
         closed_at=values.shown_instant(bill.closed_at),
         is_changing=bill.is_changing,
-        plans=[
-            PlanLine(**{**msgspec.structs.asdict(one), "period": interval(one.period)}) for one in bill.plans
-        ],
+        plans=[*map(plan_line, bill.plans)],
         usage=[*map(_usage_line, bill.usage)],
         features=[*map(_feature_line, bill.features)],
         adjustments=[

@@ -106,6 +106,19 @@ async def countable(client: AsyncClient) -> list[MetricSchema]:
     return [schema for schema in await client.metrics.list() if kind_of(schema.code) in usage]
 
 
+async def settle_run(client: AsyncClient, codes: Sequence[str], invoice: str) -> Settlement:
+    """Settle the open adjustments of some metrics by the invoices of a run."""
+    settlement = Settlement("invoice", invoice)
+    check_settlement(settlement)
+    due = [(code, one.id) for code in codes for one in await client.adjustments.list(code)]
+    for first in range(0, len(due), SETTLED_MAX):
+        ids: dict[str, list[str]] = {}
+        for code, name in due[first : first + SETTLED_MAX]:
+            ids.setdefault(code, []).append(name)
+        await client.operations._run(SettleRequest(ids, None, settlement), None)
+    return settlement
+
+
 class Rows:
     """Makes the rows of one export.
 
@@ -195,7 +208,7 @@ class Rows:
                         else self._values(group_of(row.group, source.keys), source.keys)
                     )
                     cells = [
-                        _text(row.stats.total(aggregation), decimals),
+                        amount_text(row.stats.total(aggregation), decimals),
                         str(row.stats.count),
                         *values,
                         *ids,
@@ -223,15 +236,9 @@ class Rows:
 
     async def of_run(self, schemas: Sequence[MetricSchema], features: Sequence[str], invoice: str) -> Lines:
         """Settle the open adjustments by the invoices of a run, and yield all that the run has settled, each under the account that pays."""
-        settlement, client = Settlement("invoice", invoice), self._client
-        check_settlement(settlement)
+        client = self._client
         codes = [*(schema.code for schema in schemas), *map(overage_metric, features)]
-        due = [(code, one.id) for code in codes for one in await client.adjustments.list(code)]
-        for first in range(0, len(due), SETTLED_MAX):
-            ids: dict[str, list[str]] = {}
-            for code, name in due[first : first + SETTLED_MAX]:
-                ids.setdefault(code, []).append(name)
-            await client.operations._run(SettleRequest(ids, None, settlement), None)
+        settlement = await settle_run(client, codes, invoice)
         for schema in schemas:
             source = LineSource(
                 0, schema.code, int(schema.agg_type), schema.decimals, keys=self._keys(schema)
@@ -267,7 +274,7 @@ class Rows:
         keys, change = [key for key in self._by if key in source.keys], change_of(one.change)
         for group, (difference, events) in _differences(one, keys).items():
             cells = [
-                _text(difference, total_decimals(source)),
+                amount_text(difference, total_decimals(source)),
                 str(events),
                 *self._values(dict(group), keys),
                 *[one.id] * self._has_ids,
@@ -283,10 +290,11 @@ class Rows:
     def _feature_cells(self, included: int, over: int, hard: int, decimals: int) -> list[str]:
         self.hard_lines += hard != 0
         amounts = (included + over, included, over, hard)[: 3 + self._has_hard]
-        return [_text(amount, decimals) for amount in amounts]
+        return [amount_text(amount, decimals) for amount in amounts]
 
 
-def _text(amount: int | None, decimals: int) -> str:
+def amount_text(amount: int | None, decimals: int) -> str:
+    """Return a stored integer as a cell, in units."""
     return "" if amount is None else f"{in_units(amount, decimals):f}" if decimals else str(amount)
 
 

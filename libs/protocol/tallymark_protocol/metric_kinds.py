@@ -6,6 +6,9 @@ import enum
 from typing import Final
 
 INTERNAL_PREFIX: Final = "tallymark."
+# No stored metric: the code and the uid under which the adjustments of plans and seats are listed and settled.
+PLANS_CODE: Final = "tallymark.plans"
+PLANS_UID: Final = 0
 
 
 class MetricKind(enum.Enum):

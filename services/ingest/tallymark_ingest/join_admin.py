@@ -44,6 +44,7 @@ from tallymark_protocol.messages import (
     StoreBills,
     StoreFeatureUsage,
 )
+from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.account_months import base_of
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.rules import joins
@@ -213,18 +214,20 @@ class JoinAdmin:
         return [Put(prefix + b"%d" % last.changes, value)] if last.credits else []
 
     async def _bounds(self, accounts: list[int]) -> Bounds:
-        """Return for each metric from which event time on a change concerns two accounts."""
+        """Return for each metric, and for plans, from which event time on a change concerns two accounts."""
         metrics = [metric_of(item) for item in (await self._coordinator.range(METRICS)).items]
         metrics = [metric for metric in metrics if joins.is_joinable(metric.schema.code)]
         open_times = [await self._open_since(one) for one in accounts]
         billings = [await self._billing(one) for one in accounts]
         now_ns = self._clock.now_ns()
-        return {
+        bounds = {
             metric.uid: max(
                 *(times.get(metric.uid, 0) for times in open_times), _running_since(metric, billings, now_ns)
             )
             for metric in metrics
         }
+        closed_ns = max(times.get(PLANS_UID, 0) for times in open_times)
+        return bounds | {PLANS_UID: max(closed_ns, min(bounds.values(), default=0))}
 
     async def _open_since(self, account: int) -> Bounds:
         """Return from when on an account's lines are open. A majority confirms the leader, as for a statement."""

@@ -300,8 +300,10 @@ def test_a_closed_bill_names_its_plan_even_without_usage(client, acme):
     client.close_bills(name, account=acme)
     (bill,) = [one for one in client.bills(name) if one.account == acme]
     assert (bill.state, [one.plan for one in bill.plans]) == ("closed", ["pro"])
-    with pytest.raises(InvalidRequestError, match="bills are closed until"):
-        client.cancel(acme, when=month(7, 9))
+    client.cancel(acme, when=month(7, 9))
+    assert client.bill(acme, name).plans == bill.plans
+    (adjustment,) = client.adjustments.list("tallymark.plans", account=acme)
+    assert [(one.quantity, one.period.end) for one in adjustment.plans] == [(-1, month(6)), (1, month(7, 9))]
 
 
 def test_a_join_moves_no_plan_and_an_erasure_ends_it(client, acme, left):

@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 from tallymark.answers.corrections import Adjustment, adjustment_of
+from tallymark.answers.feature_lines import FeatureLine, PlanLine, plan_line_of
 from tallymark.answers.feature_usage import FeatureUsage
 from tallymark.answers.results import AccountTotal, BreakdownRow, Other, Totals, group_of, totals_of, wide
 from tallymark_protocol import messages
@@ -38,15 +39,6 @@ class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
         return self.value.total
 
 
-class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
-    """A bill's line for the usage of one feature. Amounts are stored integers, as in `grant`: units times 10^`decimals`."""
-
-    # The part of `over` that arose under a hard limit, which the customer did not agree to pay for.
-    over_hard_limit: int
-    decimals: int  # the number of decimal places in the amounts
-    accounts: list[FeatureUsage]  # each joined account's share; empty if no join affects the line
-
-
 class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
     """A bill's line for an adjustment of an earlier bill. `change` refers to a metric's total or to a feature's overage."""
 
@@ -61,17 +53,6 @@ class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
     def total(self) -> Decimal:
         """The difference in units. A negative difference is a credit."""
         return in_units(self.change.difference, self.decimals)
-
-
-class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A bill's line for a time in which the account was on a plan."""
-
-    plan: str  # the plan's code
-    version: int
-    period: Period  # the part of the bill's period
-    quantity: int
-    is_trial: bool
-    is_default: bool  # the account had no subscription, so the default plan held
 
 
 class Bill(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,7 +92,7 @@ def bills_of(page: messages.BillsPage) -> Iterator[Bill]:
             state=bill.state,
             closed_at=from_ns(bill.closed_ns) if bill.state == "closed" else None,
             is_changing=bill.is_changing,
-            plans=[*map(_plan_line, bill.plans)],
+            plans=[plan_line_of(line, bill, sources) for line in bill.plans],
             usage=[_usage_line(line, sources[line.uid]) for line in bill.usage],
             features=[_feature_line(bill, line, sources[line.uid]) for line in bill.features],
             adjustments=[_adjustment_line(one, sources) for one in bill.adjustments],
@@ -169,13 +150,6 @@ def feature_usage_of(
         used=included + over,
         included=included,
         over=over,
-    )
-
-
-def _plan_line(line: messages.PlanLine) -> PlanLine:
-    same = ("plan", "version", "quantity", "is_trial", "is_default")
-    return PlanLine(
-        **{field: getattr(line, field) for field in same}, period=Period(line.start_ns, line.end_ns)
     )
 
 

@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from tallymark.answers.feature_lines import PlanLine, plan_line_of
 from tallymark.answers.results import StoredEvent, stored_event_of, wide
 from tallymark_protocol import messages
 from tallymark_protocol.periods.boundaries import Period
@@ -86,6 +87,8 @@ class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
     settled_by: str | None  # "bill", "sender", "credit_note" or "invoice"; None while the adjustment is open
     reference: str  # the bill's month, the sender's id, or the number of the credit note or the invoice
     settled_at: dt.datetime | None  # None while the adjustment is open
+    # The differences of the bill's plan lines: of their `features`, or for the metric "tallymark.plans" of their quantities.
+    plans: list[PlanLine] = []
 
 
 def change_of(change: messages.TotalChange) -> TotalChange:
@@ -150,9 +153,9 @@ def correction_of(infos: Sequence[messages.CorrectionInfo], partitions: int) -> 
     )
 
 
-def adjustment_of(info: messages.AdjustmentInfo) -> Adjustment:
+def adjustment_of(info: messages.AdjustmentLine) -> Adjustment:
     """Read an adjustment from a message."""
-    settlement = info.settlement
+    settlement, sources = info.settlement, {info.uid: info.details.source} if info.details else {}
     return Adjustment(
         id=info.id,
         change=change_of(info.change),
@@ -162,4 +165,5 @@ def adjustment_of(info: messages.AdjustmentInfo) -> Adjustment:
         settled_by=None if settlement is None else settlement.way,
         reference="" if settlement is None else settlement.reference,
         settled_at=None if settlement is None else from_ns(info.settled_ns),
+        plans=[plan_line_of(line, info.change, sources) for line in info.plans],
     )

@@ -34,6 +34,7 @@ from tallymark_protocol.messages.cluster import *
 from tallymark_protocol.messages.corrections import *
 from tallymark_protocol.messages.erasures import *
 from tallymark_protocol.messages.events import *
+from tallymark_protocol.messages.feature_lines import *
 from tallymark_protocol.messages.feature_usage import *
 from tallymark_protocol.messages.features import *
 from tallymark_protocol.messages.handshake import *

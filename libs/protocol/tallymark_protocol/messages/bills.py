@@ -10,6 +10,7 @@ from typing import Literal
 
 from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
+from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
 from tallymark_protocol.messages.totals import Row, Stats
 from tallymark_protocol.periods.names import PeriodSpec
 
@@ -37,47 +38,12 @@ class UsageLine(Message, frozen=True, gc=False):
     shares: list[UsageShare] | None = None  # None: no join concerns the line
 
 
-class FeatureShare(Message, frozen=True):
-    """A month of one of several joined accounts."""
-
-    account_id: int
-    account: str
-    start_ns: int
-    end_ns: int
-    included: bytes
-    over: bytes
-
-
-class FeatureLine(Message, frozen=True, gc=False):
-    """The use of a feature in a month."""
-
-    uid: int  # of the metric of the feature's overage
-    start_ns: int
-    end_ns: int
-    included: bytes  # 16 bytes, as `over`
-    over: bytes
-    hard: int = 0  # the part of `over` that came under a hard limit
-    is_sealed: bool = False  # as in UsageLine
-    shares: list[FeatureShare] | None = None
-
-
-class PlanLine(Message, frozen=True, gc=False):
-    """A time in which an account was on a plan."""
-
-    plan: str
-    version: int
-    start_ns: int
-    end_ns: int
-    quantity: int = 1
-    is_trial: bool = False
-    is_default: bool = False  # the account had no subscription
-
-
 class Lines(Message, frozen=True):
     """The lines of a bill."""
 
     usage: list[UsageLine]
     features: list[FeatureLine]
+    plans: list[PlanLine] | None = None  # None: they aren't compared
 
 
 class BillInfo(Message, frozen=True, gc=False):
@@ -98,6 +64,7 @@ class BillInfo(Message, frozen=True, gc=False):
     open_ns: int = 0  # the end of the account's last closed bill, where the account has adjustments or joins
     present: Lines | None = None  # see `View`
     plans: list[PlanLine] = []  # only where a caller asks for whole bills
+    keeps_plans: bool = False  # whether closing stores `plans`, or has stored them
 
 
 class Unanswered(Message, frozen=True):
@@ -181,7 +148,7 @@ class View(enum.IntEnum):
     SHOWN = 0
     CLOSING = 1  # lines have groups by all dimensions; bills that are running or closed have no lines
     REVIEW = 2  # as CLOSING for closed lines, with the lines as they would be now in `present`, and with all adjustments
-    SHARE = 3  # as REVIEW for the features alone, as if no bill were closed
+    SHARE = 3  # as REVIEW for features and plans alone, as if no bill were closed
 
 
 class BillsRead(Message, frozen=True, tag="bills_read"):
@@ -193,6 +160,7 @@ class BillsRead(Message, frozen=True, tag="bills_read"):
     after: int = -1
     joined: list[int] = []  # accounts whose bills have all lines, also empty ones
     ended_ns: int = 0  # a bill that ends later is running; 0: now
+    has_plans: bool = False  # with `View.SHARE`: whether the bills have their plan lines
 
 
 class StoredBills(Message, frozen=True):
@@ -209,6 +177,7 @@ class StoredBills(Message, frozen=True):
     counting: dict[int, int] = {}
     erased: list[int] = []
     has_marks: bool = False  # whether a review of the partition may add bills to the page
+    terms_ns: int = 2**63 - 1  # the plan lines of bills that end later go to the payer of a joined account
 
 
 class Mark(Message, frozen=True):
@@ -246,7 +215,7 @@ class OpenSince(Message, frozen=True, tag="open_since"):
 class OpenSinceResult(Message, frozen=True):
     """The answer to OpenSince."""
 
-    times: dict[int, int]  # by the uid of a metric
+    times: dict[int, int]  # by the uid of a metric, and by `PLANS_UID`
 
 
 class BillsStore(Message, frozen=True, tag="bills_store"):

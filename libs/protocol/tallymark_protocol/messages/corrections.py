@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.events import EventRecord
+from tallymark_protocol.messages.feature_lines import PlanLine
 from tallymark_protocol.messages.totals import Filter, GroupValue
 
 
@@ -183,6 +184,7 @@ class AdjustmentLine(AdjustmentInfo, frozen=True):
     due_ns: int = 0  # while it is open, it stands on the first open bill that ends later
     bill: tuple[int, int] | None = None  # the account and the end of the bill that has settled it
     payer: tuple[int, str] | None = None  # the account that has the adjusted line, if another one
+    plans: list[PlanLine] = []  # the differences of the bill's plan lines: of quantities, or of one feature
 
 
 class AdjustmentList(Message, frozen=True, tag="adjustment_list"):

@@ -15,7 +15,7 @@ import msgspec
 from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import JoinCredit
-from tallymark_protocol.metric_kinds import MetricKind, is_internal, kind_of
+from tallymark_protocol.metric_kinds import PLANS_UID, MetricKind, is_internal, kind_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 
 JOINED_MAX: Final = (
@@ -197,6 +197,14 @@ class Joins:
                 return term.into_id
         return account_id
 
+    def plans_payer(self, account_id: int, time_ns: int) -> int:
+        """Return which account pays for the plan lines of a bill whose last instant is `time_ns`."""
+        for term in self._own.get(account_id, ()):
+            end_ns = TIME_END_NS if term.until is None else _plans_bound(term.until)
+            if _plans_bound(term.since) <= time_ns < end_ns:
+                return term.into_id
+        return account_id
+
     def payers(self, account_id: int) -> list[int]:
         """Return the other accounts for which an account's events count at some time."""
         return sorted({term.into_id for term in self._own.get(account_id, ())})
@@ -214,6 +222,11 @@ class Joins:
         """Return in order the accounts for which `shares` has an answer."""
         whole = [(buckets[0][0], buckets[-1][1])]
         return [account for account in sorted(self.accounts) if self.shares(account, uid, whole) is not None]
+
+
+def _plans_bound(bounds: Bounds) -> int:
+    """Return the bound for plan lines. Where a record has none, the latest bound of a metric stands for it."""
+    return bounds.get(PLANS_UID) or max(bounds.values(), default=0)
 
 
 def _spans(terms: Iterable[Term], uid: int) -> list[int]:

@@ -8,7 +8,16 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
-from tallymark_protocol.messages import BillInfo, FeatureLine, LineSource, Mark, Row, Stats, UsageLine
+from tallymark_protocol.messages import (
+    BillInfo,
+    FeatureLine,
+    LineSource,
+    Mark,
+    QueryBills,
+    Row,
+    Stats,
+    UsageLine,
+)
 from tallymark_protocol.model import AggType
 from tallymark_protocol.totals.part_sums import sum_of_parts
 
@@ -52,6 +61,11 @@ def has_usage(line: UsageLine) -> bool:
 def is_used(line: FeatureLine) -> bool:
     """Return whether a bill has a feature's line."""
     return any(line.included) or any(line.over)
+
+
+def is_whole(asked: QueryBills) -> bool:
+    """Return whether a caller reads whole bills. Only those have plan lines."""
+    return not asked.by_line and asked.metrics is asked.features is asked.covered is None
 
 
 def is_empty(bill: BillInfo) -> bool:

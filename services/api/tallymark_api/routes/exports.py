@@ -6,7 +6,7 @@ import contextlib
 import io
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -17,6 +17,7 @@ from tallymark_api.requests.large_responses import check_size
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import exports
 from tallymark_documents.periods import RangeParams, period_of
+from tallymark_documents.plan_exports import PlanRows
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.rules.access import Right
 
@@ -39,25 +40,40 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
             description="Export this feature instead of metrics: the amounts used and included, and the overage."
         ),
     ] = None
+    plans: Annotated[
+        Literal["true", "false"],
+        Meta(
+            description="Export a row for each plan line, with its seats and dates; with `feature`, with its usage of the feature."
+        ),
+    ] = "false"
     hard_limit: Annotated[
-        bool, Meta(description="With `feature`: add a column for overage incurred under a hard limit.")
-    ] = False
+        Literal["true", "false"],
+        Meta(description="With `feature`: add a column for overage incurred under a hard limit."),
+    ] = "false"
 
 
 async def export(context: ApiContext, call: Call) -> Answer:
     """Return the file that `tallymark bills export` writes."""
     params: ExportParams = call.params
     client, period = context.client, period_of(RangeParams(period=params.period))
-    rows = exports.Rows(client, period, has_hard=params.hard_limit)
+    has_plans, has_hard = params.plans == "true", params.hard_limit == "true"
+    rows = exports.Rows(client, period, has_hard=has_hard)
     columns: Sequence[str] = exports.METRIC_COLUMNS
-    if params.feature is not None:
+    sources: list[Callable[[], exports.Lines]]
+    if has_plans and params.metric is not None:
+        raise InvalidRequestError("plans and metrics have different columns: ask for two files")
+    if has_hard and params.feature is None:
+        raise InvalidRequestError("hard_limit needs a feature")
+    if has_plans:
+        features = [] if params.feature is None else [params.feature]
+        plans = PlanRows(client, period, features)
+        columns, codes, sources = plans.columns, [*map(grants_metric, features)], [plans.of_bills]
+    elif params.feature is not None:
         if params.metric is not None:
             raise InvalidRequestError("features and metrics have different columns: ask for two files")
-        columns = [*exports.FEATURE_COLUMNS, *[exports.HARD_COLUMN] * params.hard_limit]
+        columns = [*exports.FEATURE_COLUMNS, *[exports.HARD_COLUMN] * has_hard]
         codes = [grants_metric(params.feature)]
         sources = [partial(rows.of_features, [params.feature])]
-    elif params.hard_limit:
-        raise InvalidRequestError("hard_limit needs a feature")
     else:
         schemas = (
             await exports.countable(client)
@@ -87,6 +103,8 @@ def _writer(columns: Sequence[str], files: list[bytes]) -> Iterator[Callable[[li
 
 def _metrics(call: Call) -> list[str] | None:
     params: ExportParams = call.params
+    if params.plans == "true":
+        return None
     if params.feature is not None:
         return [grants_metric(params.feature)]
     return None if params.metric is None else [params.metric]

@@ -38,9 +38,10 @@ async function senderLines() {
 
 /** Returns buttons that save the files of `tallymark bills export` for a month. */
 async function exportButtons({ period, name }) {
-  const { features = [] } = await known("/v1/features");
-  const saving = (text, feature) => act(text, async () => saveText(`${feature ?? "usage"} ${period}`, "csv", await textOf("/v1/export", { period, feature })));
-  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.filter((one) => one.draws.length).map(({ code }) => saving(`Export the overage of ${code}`, code)),
+  const [{ features = [] }, { plans = [] }] = await Promise.all([known("/v1/features"), known("/v1/plans")]);
+  const saving = (text, file = "usage", more = {}) => act(text, async () => saveText(`${file} ${period}`, "csv", await textOf("/v1/export", { period, ...more })));
+  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.filter((one) => one.draws.length).map(({ code }) => saving(`Export the overage of ${code}`, code, { feature: code })),
+    plans.length > 0 && saving("Export plans and seats", "plans", { plans: "true" }),
     !location.hash.startsWith("#/bills") && link(["bills"], `The bills of ${name}`, { period }));
 }
 

@@ -10,13 +10,26 @@ const days = ({ start, end }, zone) => `${day(start, zone)} to ${day(Date.parse(
 
 export const stateOf = (bill) => [bill.state === "closed" ? badge("closed") : STATES[bill.state], bill.is_changing && ", being changed"];
 
-export const causeOf = (one) => (one.is_revert ? `revert of ${one.correction}` : one.correction || "late, voided or loaded usage");
+const PLANS = "tallymark.plans"; // the metric of the adjustments of plans and seats
+
+export const causeOf = (one) => (one.metric === PLANS ? "backdated subscription" : one.is_revert ? `revert of ${one.correction}` : one.correction || "late, voided or loaded usage");
 
 function adjustmentRows(one, zone) {
-  const row = (name, difference) => [name, days(one.period, zone(one)), difference, causeOf(one)];
-  if (one.feature) return [["included", one.included], ["over", one.difference]].filter(([, amount]) => Number(amount)).map(([name, amount]) => row(`${one.feature}, ${name}`, amount));
+  const row = (name, difference, period = one.period) => [name, days(period, zone(one)), difference, causeOf(one)];
+  if (one.metric === PLANS) return one.plans.map((line) => row(`${line.plan}, quantity`, String(line.quantity), line.period));
+  const amounts = (label, included, over, period) => [["included", included], ["over", over]]
+    .filter(([, amount]) => Number(amount)).map(([name, amount]) => row(`${label}, ${name}`, amount, period));
+  const parts = one.plans.length > 1 ? one.plans.flatMap(({ plan, period, features: [part] }) => amounts(`… on ${plan}`, part.included, part.over, period)) : [];
+  if (one.feature) return [...amounts(one.feature, one.included, one.difference), ...parts];
   const groups = (one.groups ?? []).map(({ group, total }) => `${Object.values(group).map((value) => (value?.other ? "(other)" : value ?? "(missing)")).join(", ")}: ${number(total)}`);
   return [row(one.metric + (groups.length ? ` (${groups.join("; ")})` : ""), one.difference)];
+}
+
+/** Returns the rows of a feature on each plan line; none if one line has all of it. */
+function planRows(bill, line, zone) {
+  const rows = bill.plans.flatMap(({ plan, period, features }) => features.filter((one) => one.feature === line.feature)
+    .map((one) => [`… on ${plan}`, days(period, zone), one.used, one.included, one.over]));
+  return rows.length === 1 && rows[0][2] === line.used ? [] : rows;
 }
 
 /**
@@ -28,8 +41,9 @@ export function linesOf(bill, zone, named) {
   const usage = bill.usage.flatMap((line) => [[named?.(line) ?? line.metric, days(line.period, zone(line)), line.total, line.count],
     ...line.accounts.map((one) => [`… from ${one.account}`, "", one.total, one.count])]);
   const features = bill.features.flatMap((line) => [line, ...line.accounts].map((one) => [
-    one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), one.used, one.included, one.over]));
-  const plans = bill.plans.map((one) => [h("span", {}, one.plan, " ", one.is_trial && badge("trial", "warn"), one.is_default && badge("default", "plain")), days(one.period, zone(one)), one.version, one.quantity]);
+    one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), one.used, one.included, one.over]).concat(planRows(bill, line, zone(line))));
+  const plans = bill.plans.map((one) => [h("span", {}, one.plan, " ", one.is_trial && badge("trial", "warn"), one.is_default && badge("default", "plain"),
+    one.account !== bill.account && ` from ${one.account}`), days(one.period, zone(one)), one.version, one.quantity]);
   const adjustments = bill.adjustments.flatMap((one) => adjustmentRows(one, zone));
   const width = named ? 4 : 3;
   const hard = bill.features.filter((line) => Number(line.over_hard_limit));

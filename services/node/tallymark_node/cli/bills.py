@@ -138,12 +138,17 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
     for plan in found.plans:
         notes = ", trial" * plan.is_trial + ", by default" * plan.is_default
         part = f": {_span(plan.period, zone)}" * (plan.period != found.period)
-        output.line(f"plan {plan.plan}, version {plan.version}, quantity {plan.quantity:,}{notes}{part}")
+        notes += f", from {plan.account}" * (plan.account_id != found.account_id)
+        output.line(
+            output.printable(
+                f"plan {plan.plan}, version {plan.version}, quantity {plan.quantity:,}{notes}{part}"
+            )
+        )
     if found.usage:
         rows = [row for line in found.usage for row in _usage_rows(line, zone)]
         output.table(("metric", "period", "total", "events"), rows, numbers={2, 3})
     if found.features:
-        rows = [row for line in found.features for row in _feature_rows(line, zone)]
+        rows = [row for line in found.features for row in _feature_rows(found, line, zone)]
         output.table(("feature", "period", "used", "included", "over"), rows, numbers={2, 3, 4})
     for line in found.features:
         if line.over_hard_limit:
@@ -175,10 +180,18 @@ def _usage_rows(line: UsageLine, zone: ZoneTable | None) -> list[tuple[str, ...]
     return [(name, period, f"{value.total or 0:,}", f"{value.count:,}") for name, period, value in parts]
 
 
-def _feature_rows(line: FeatureLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
+def _feature_rows(found: Bill, line: FeatureLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
     from tallymark_node import output
 
     months = [(line.feature, line), *((f"  from {one.account}", one) for one in line.accounts)]
+    parts = [
+        (f"  on {plan.plan}", one)
+        for plan in found.plans
+        for one in plan.features
+        if one.feature == line.feature
+    ]
+    if [one.used for _, one in parts] != [line.used]:
+        months += parts
     return [
         (
             name,
@@ -194,12 +207,24 @@ def _adjustment_rows(one: AdjustmentLine, zone: ZoneTable | None) -> list[tuple[
     from tallymark_protocol.values.scale import in_units
 
     period, cause = _span(one.change.period, zone), cause_of(one)
+    if one.plans and not one.feature:
+        return [
+            (f"{line.plan}, quantity", _span(line.period, zone), f"{line.quantity:+,}", cause)
+            for line in one.plans
+        ]
     if not one.feature:
         groups = [(_label({**group}), "", f"{total:+,}", "") for group, total in one.groups or ()]
         return [(one.change.metric_code, period, f"{one.total:+,}", cause), *groups]
-    amounts = {"included": in_units(one.included, one.decimals), "over": one.total}
+    parts = [(one.feature, period, one.included, one.change.difference)]
+    if len(one.plans) > 1:
+        parts += [
+            (f"  on {line.plan}", _span(line.period, zone), part.included, part.over)
+            for line in one.plans
+            for part in line.features
+        ]
     return [
-        (f"{one.feature}, {name}", period, f"{amount:+,}", cause)
-        for name, amount in amounts.items()
+        (f"{label}, {name}", span, f"{in_units(amount, one.decimals):+,}", cause)
+        for label, span, included, over in parts
+        for name, amount in (("included", included), ("over", over))
         if amount
     ]

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallymark_node.cli.common import Units, clocks
+from tallymark_protocol.metric_kinds import PLANS_CODE
 
 if TYPE_CHECKING:
     from tallymark import Adjustment, AsyncClient, CorrectionEffect, TotalChange
@@ -30,6 +31,8 @@ def migration_advice(code: str, subscribers: int) -> str:
 
 def cause_of(one: Adjustment) -> str:
     """Return what has made an adjustment."""
+    if one.change.metric_code == PLANS_CODE:
+        return "backdated subscription"
     return (
         f"revert of {one.correction}" if one.is_revert else one.correction or "late, voided or loaded usage"
     )
@@ -115,11 +118,12 @@ class EffectShown(NamedTuple):
         rows = [
             (
                 one.id,
-                *self._cells(one.change),
+                *cells,
                 cause_of(one),
                 "open" if one.settled_by is None else f"{one.settled_by.replace('_', ' ')} {one.reference}",
             )
             for one in found
+            for cells in self._adjustment_cells(one)
         ]
         output.table(
             (
@@ -136,6 +140,24 @@ class EffectShown(NamedTuple):
             rows,
             numbers={4, 5, 6},
         )
+
+    def _adjustment_cells(self, one: Adjustment) -> list[tuple[str, ...]]:
+        """Return the cells of an adjustment's rows: one row, or one for each plan line whose quantity it changes."""
+        from tallymark_node import output
+
+        if one.change.metric_code != PLANS_CODE or not one.plans:
+            return [self._cells(one.change)]
+        return [
+            (
+                one.change.account,
+                f"{PLANS_CODE}: {line.plan}",
+                output.span(line.period.start_ns, line.period.end_ns, None),
+                "",
+                "",
+                f"{line.quantity:+,}",
+            )
+            for line in one.plans
+        ]
 
     def _cells(self, change: TotalChange) -> tuple[str, ...]:
         from tallymark_node import output
@@ -167,6 +189,9 @@ class EffectShown(NamedTuple):
 
     def adjustment_json(self, one: Adjustment) -> dict[str, Any]:
         """Return an adjustment for JSON."""
+        import msgspec
+
+        from tallymark_documents.plan_lines import plan_line
         from tallymark_node import output
         from tallymark_protocol.periods.instants import to_ns
 
@@ -178,6 +203,7 @@ class EffectShown(NamedTuple):
             "created_at": output.iso(to_ns(one.created_at)),
             "settled_by": one.settled_by,
             "reference": one.reference or None,
+            **({"plans": msgspec.to_builtins([*map(plan_line, one.plans)])} if one.plans else {}),
         }
 
     def _change_json(self, change: TotalChange) -> dict[str, Any]:

@@ -85,7 +85,11 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "bills show": ["acme", "acme 2026-11"],
     "bills list": ["2026-11"],
     "bills close": ["2026-11"],
-    "bills export": ["2026-11 --output usage.csv", "2026-11 --feature api --output overage.csv"],
+    "bills export": [
+        "2026-11 --output usage.csv",
+        "2026-11 --feature api --output overage.csv",
+        "2026-11 --plans --output seats.csv",
+    ],
     "bills explain": ["acme api_calls --period 2026-11"],
     "bills adjustments": ["--account acme"],
     "bills settle": ["api_calls --account acme --credit-note CN-1042"],

@@ -6,7 +6,7 @@ import contextlib
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -38,6 +38,12 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     help="Export this feature's used, included and overage amounts instead of metrics; repeatable.",
 )
 @click.option(
+    "--plans",
+    "has_plans",
+    is_flag=True,
+    help="Export a row for each plan line, with its seats and dates; with --feature, with its usage of the feature.",
+)
+@click.option(
     "--hard-limit",
     "has_hard",
     is_flag=True,
@@ -65,6 +71,7 @@ async def export(
     period: str,
     codes: tuple[str, ...],
     features: tuple[str, ...],
+    has_plans: bool,
     has_hard: bool,
     by: tuple[str, ...],
     invoice: str | None,
@@ -77,6 +84,10 @@ async def export(
     The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals are in the
     metric's units. With --feature, the columns are account, account_id, feature, from, to, used, included and over.
 
+    With --plans, the columns are account, account_id, plan, from, to, quantity, version, is_trial, is_default and subscriber,
+    which is the account that had the plan. With --plans and --feature, each row of the feature is divided among its plan
+    lines, and a row without a plan has the rest.
+
     An adjustment on a closed bill is a row with the earlier period and the differences. With --adjustments, the column
     `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the run settled, and they
     appear on no bill.
@@ -85,36 +96,48 @@ async def export(
         FEATURE_COLUMNS,
         HARD_COLUMN,
         METRIC_COLUMNS,
+        Lines,
         Rows,
         countable,
         write_lines,
     )
     from tallymark_documents.periods import RangeParams, period_of
+    from tallymark_documents.plan_exports import PlanRows
     from tallymark_protocol.definitions.features import grants_metric
 
     wanted = period_of(RangeParams(period=period))
     if features and (codes or by):
         raise click.UsageError("--feature exports different columns from --metric and --by: write two files")
+    if has_plans and (codes or by):
+        raise click.UsageError("--plans exports different columns from --metric and --by: write two files")
     if has_hard and not features:
         raise click.UsageError("--hard-limit requires --feature")
     if invoice is not None and _ADJUSTMENT in by:
         raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
     async with connected(options) as client:
         schemas = (
-            [await metric(client, code) for code in codes] if codes or features else await countable(client)
+            [await metric(client, code) for code in codes]
+            if codes or features or has_plans
+            else await countable(client)
         )
         known = {item.key for schema in schemas for item in schema.filters}
         for key in by:
             if key not in known:
                 raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
         rows = Rows(client, wanted, by, has_ids=invoice is not None, has_hard=has_hard)
-        lines = [
+        lines: list[Callable[[], Lines]] = [
             partial(rows.of_metrics, schemas, are_all=not (codes or features)),
             partial(rows.of_features, features),
         ]
         columns = [*(FEATURE_COLUMNS if features else METRIC_COLUMNS), *by, *[HARD_COLUMN] * has_hard]
         if invoice is not None:
             lines.append(partial(rows.of_run, schemas, features, invoice))
+        if has_plans:
+            plans = PlanRows(client, wanted, features, has_ids=invoice is not None)
+            lines, columns, rows.states = [plans.of_bills], [*plans.columns], plans.states
+            if invoice is not None:
+                lines.append(partial(plans.of_run, invoice))
+        if invoice is not None:
             columns.append(_ADJUSTMENT)
         decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
         codes = (*(schema.code for schema in schemas), *map(grants_metric, features))
@@ -171,6 +194,13 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(
         amounts, pa.decimal128(38, decimals)
     )
+    if columns[2] != "metric":  # a metric's dimensions may have these names
+        kinds |= {
+            "quantity": pa.int64(),
+            "version": pa.int64(),
+            "is_trial": pa.bool_(),
+            "is_default": pa.bool_(),
+        }
     schema = pa.schema([(name, kinds.get(name, pa.string())) for name in columns])
 
     def write(rows: list[list[str]]) -> None:

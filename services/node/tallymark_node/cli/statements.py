@@ -9,7 +9,7 @@ import asyncio
 import functools
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -25,7 +25,12 @@ from tallymark_node.cli.common import (
 from tallymark_node.cli.corrections import period_options
 from tallymark_node.cli.effects import EffectShown
 from tallymark_node.cli.period import choose_period
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.metric_kinds import PLANS_CODE, MetricKind, kind_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tallymark import Adjustment, AsyncClient
 
 
 class _Statements(click.Group):
@@ -55,17 +60,39 @@ async def difference(options: Options, account: int | str | None, code: str | No
     from tallymark_node import output
 
     async with connected(options) as client:
-        schemas = await countable(client) if code is None else [await metric(client, code)]
+        schemas = (
+            await countable(client)
+            if code is None
+            else []
+            if code == PLANS_CODE
+            else [await metric(client, code)]
+        )
         shown, found = await EffectShown.of(client), list[Any]()
         overage = [one for one in shown.totals if kind_of(one) is MetricKind.OVERAGE and code is None]
         for one in (*(schema.code for schema in schemas), *overage):
             found += await client.adjustments.list(one, account=account, settled=settled)
+        if code in {None, PLANS_CODE}:
+            found += await _of_plans(client, account, settled=settled, is_named=code is not None)
     if options.as_json:
         output.document([shown.adjustment_json(one) for one in found])
     elif found:
         shown.adjustments(found)
     else:
         output.line("there is no adjustment" if settled else "no adjustment is open")
+
+
+async def _of_plans(
+    client: AsyncClient, account: int | str | None, *, settled: bool = False, is_named: bool = False
+) -> Sequence[Adjustment]:
+    """Return the adjustments of plans and seats. Unless the user has named them, a key or a server without plans has none."""
+    from tallymark import NotAllowedError, NotFoundError
+
+    try:
+        return await client.adjustments.list(PLANS_CODE, account=account, settled=settled)
+    except (NotAllowedError, NotFoundError):
+        if is_named:
+            raise
+        return []
 
 
 @statement.command(short_help="Settle adjustments with a credit note or an invoice.")
@@ -92,24 +119,27 @@ async def settle(
     """Mark adjustments of METRIC as settled by a credit note or an invoice.
 
     An adjustment can be settled only once: settling it with a different document is refused. Later exports omit settled
-    adjustments.
+    adjustments. The METRIC of a feature is tallymark.overage.FEATURE, and that of plans and seats is tallymark.plans.
     """
     from tallymark_node import output
 
     if not ids and account is None:
         raise click.UsageError("give adjustment ids from `tallymark bills adjustments`, or --account")
     async with connected(options) as client:
-        await metric(client, code)
+        if code != PLANS_CODE:
+            await metric(client, code)
         shown = await EffectShown.of(client)
         found = await client.adjustments.settle(
             code, ids or None, credit_note=credit_note, invoice=invoice, account=account
         )
         accounts = {one.change.account_id for one in found}
-        for other in [one for one in shown.totals if kind_of(one) is MetricKind.OVERAGE and one != code]:
-            if any(
-                one.change.account_id in accounts
-                for one in await client.adjustments.list(other, account=account)
-            ):
+        others = {
+            one: await client.adjustments.list(one, account=account)
+            for one in shown.totals
+            if kind_of(one) is MetricKind.OVERAGE
+        }
+        for other, left in (others | {PLANS_CODE: await _of_plans(client, account)}).items():
+            if other != code and any(one.change.account_id in accounts for one in left):
                 tell(
                     f"adjustments of {other} stay open and will appear on the next bill: settle them too if the document covers them"
                 )

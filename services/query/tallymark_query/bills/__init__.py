@@ -1,11 +1,12 @@
 """Bills: the single source of what an account is billed for in a billing period (docs/internals/adr/0036-bills.md).
 
-calls         handles the calls, and checks what the caller may see
-reader        completes the bills in a store's response with joined accounts and adjustments
-joined_lines  computes the lines of accounts that are affected by joins
-differences   computes an adjustment: the line's current value, minus the closed line, minus earlier adjustments
-reviews       finds the adjustments that are due
-senders       determines the part of an adjustment that a sender reports
-dependencies  reads joins, operations and senders from the coordinator
-month_close   the steps that close a month
+calls             handles the calls, and checks what the caller may see
+reader            completes the bills in a store's response with joined accounts and adjustments
+joined_lines      computes the lines of accounts that are affected by joins
+differences       computes an adjustment: the line's current value, minus the closed line, minus earlier adjustments
+plan_differences  the same for plan lines
+reviews           finds the adjustments that are due
+senders           determines the part of an adjustment that a sender reports
+dependencies      reads joins, operations and senders from the coordinator
+month_close       the steps that close a month
 """

@@ -22,6 +22,8 @@ from tallymark_protocol.messages import (
     UsageLine,
 )
 from tallymark_protocol.model import AggType
+from tallymark_protocol.totals.bill_lines import is_used
+from tallymark_query.bills.plan_differences import feature_differences, quantity_adjustment
 
 _Group = tuple[tuple[int, str], ...]
 
@@ -40,7 +42,12 @@ def total_of(source: LineSource, stats: Stats) -> int | None:
 
 
 def due_adjustments(
-    bill: BillInfo, sources: Mapping[int, LineSource], *, has_groups: bool, sent: Container[int] = ()
+    bill: BillInfo,
+    sources: Mapping[int, LineSource],
+    *,
+    has_groups: bool,
+    sent: Container[int] = (),
+    terms_ns: int = 0,
 ) -> Iterator[AdjustmentLine]:
     """Yield the adjustments of a bill that was read for a review, without ids and causes.
 
@@ -49,6 +56,7 @@ def due_adjustments(
         sources: by uid.
         has_groups: whether the present lines have the same dimension values as the closed ones; an erasure changes them.
         sent: the uids of metrics with senders. Their unchanged lines are yielded too, because usage may have moved between hours.
+        terms_ns: earlier adjustments have no plan lines.
     """
     if bill.present is None:
         return
@@ -74,7 +82,7 @@ def due_adjustments(
             and (is_joined or one.details is not None)
         ]
         found = (
-            _of_feature(bill.account_id, source, key, (shown.get(key), now.get(key)), own)
+            _of_feature(bill, source, key, (shown.get(key), now.get(key)), own, terms_ns)
             if source.is_feature
             else _of_usage(
                 bill.account_id, source, key, (closed.get(key), present.get(key)), own, has_groups=has_groups
@@ -82,12 +90,16 @@ def due_adjustments(
         )
         if found is not None and (source.is_feature or key.uid in sent or is_due(found)):
             yield found
+    if (found := quantity_adjustment(bill)) is not None:
+        yield found
 
 
 def is_due(line: AdjustmentLine) -> bool:
     """Return whether a line of `due_adjustments` changes a bill."""
     assert line.details is not None, "a review has made the adjustment"
-    return bool(line.details.source.is_feature or difference_of(line.change) or line.details.groups)
+    return bool(
+        line.details.source.is_feature or difference_of(line.change) or line.details.groups or line.plans
+    )
 
 
 def _key(line: UsageLine | FeatureLine) -> _Line:
@@ -151,11 +163,12 @@ def _group(values: Sequence[GroupValue]) -> _Group:
 
 
 def _of_feature(
-    account: int,
+    bill: BillInfo,
     source: LineSource,
     key: _Line,
     lines: tuple[FeatureLine | None, FeatureLine | None],
     earlier: Sequence[AdjustmentLine],
+    terms_ns: int,
 ) -> AdjustmentLine | None:
     (included, over, hard), (included_now, over_now, hard_now) = (
         (0, 0, 0)
@@ -167,10 +180,14 @@ def _of_feature(
         over += difference_of(one.change)
         if one.details is not None:
             included, hard = included + int128.from_bytes(one.details.included), hard + one.details.hard
-    if (included, over, hard) == (included_now, over_now, hard_now):
+    was_used = lines[0] is not None and is_used(lines[0])
+    plans = []
+    if all(one.created_ns >= terms_ns for one in earlier):
+        plans = feature_differences(bill, key.uid, (key.start_ns, key.end_ns), earlier, was_used=was_used)
+    if (included, over, hard) == (included_now, over_now, hard_now) and not plans:
         return None
     change = TotalChange(
-        account,
+        bill.account_id,
         overage_metric(source.code),
         key.start_ns,
         key.end_ns,
@@ -180,7 +197,7 @@ def _of_feature(
         is_sealed=True,
     )
     details = AdjustmentDetails(source, None, int128.to_bytes(included_now - included), hard_now - hard)
-    return AdjustmentLine("", change, "", False, 0, uid=key.uid, details=details)
+    return AdjustmentLine("", change, "", False, 0, uid=key.uid, details=details, plans=plans)
 
 
 def _bytes(total: int | None) -> bytes | None:

@@ -22,6 +22,7 @@ from tallymark_protocol.messages import (
     Consistency,
     FeatureLine,
     FeatureShare,
+    PlanLine,
     QueryBills,
     Row,
     Stats,
@@ -52,6 +53,7 @@ class Others(NamedTuple):
     bills: list[BillInfo]  # with their features
     adjustments: list[AdjustmentLine]
     is_due: bool  # whether one of them has a mark
+    terms_ns: dict[int, int]  # by account, as in StoredBills
 
 
 class JoinedLines:
@@ -152,8 +154,8 @@ class JoinedLines:
 
     # ------------------------------------------------------------ features
 
-    async def others(self, bill: BillInfo, features: list[str]) -> Others:
-        """Read some features, and the adjustments, of the accounts that have ever counted for a bill's account."""
+    async def others(self, bill: BillInfo, features: list[str], *, has_plans: bool) -> Others:
+        """Read some features, the plans and the adjustments, of the accounts that have ever counted for a bill's account."""
         by_partition: dict[int, list[int]] = {}
         for other in self._joins.joined_into(bill.account_id):
             by_partition.setdefault(partition_of(other, self._partition_count), []).append(other)
@@ -164,7 +166,9 @@ class JoinedLines:
         async def read(partition: int, accounts: list[int]) -> list[StoredBills]:
             pages: list[StoredBills] = []
             while accounts:
-                call = StoreBills(partition, BillsRead(asked, View.SHARE, accounts), self._consistency)
+                call = StoreBills(
+                    partition, BillsRead(asked, View.SHARE, accounts, has_plans=has_plans), self._consistency
+                )
                 pages.append(page := await self._asking.ask(partition, call, StoredBills))
                 accounts = [one for one in accounts if page.after is not None and one > page.after]
             return pages
@@ -178,7 +182,38 @@ class JoinedLines:
             [one for page in pages for one in page.bills],
             [one for page in pages for one in page.adjustments],
             any(page.due for page in pages),
+            {one.account_id: page.terms_ns for page in pages for one in page.bills},
         )
+
+    def plans(
+        self,
+        bill: BillInfo,
+        own: Sequence[PlanLine],
+        others: Sequence[tuple[BillInfo, PlanLine]],
+        terms_ns: Mapping[int, int],
+    ) -> list[PlanLine]:
+        """Return the plan lines that a bill's account pays for: the lines of a bill count where its last instant does.
+
+        Args:
+            bill: whose lines.
+            own: its account's own lines.
+            others: the lines of joined accounts, each after its bill.
+            terms_ns: by account, as in StoredBills.
+        """
+        payer, joins, found = bill.account_id, self._joins, []
+        for source, line in (*((bill, line) for line in own), *others):
+            account, last_ns = source.account_id, source.end_ns - 1
+            may_move = last_ns >= terms_ns[account]
+            if (joins.plans_payer(account, last_ns) if may_move else account) != payer:
+                continue
+            features = line.features and [
+                one for one in line.features if joins.payer(account, one.uid, one.end_ns - 1) == payer
+            ]
+            if account == payer:
+                found.append(msgspec.structs.replace(line, features=features))
+            elif bill.start_ns <= last_ns < bill.end_ns and (features or not line.is_default):
+                found.append(msgspec.structs.replace(line, features=features, account_id=account))
+        return found
 
     def feature(
         self, bill: BillInfo, line: FeatureLine, others: Sequence[tuple[BillInfo, FeatureLine]]

@@ -17,13 +17,14 @@ from tallymark_protocol.messages import (
     Consistency,
     Lines,
     LineSource,
+    PlanLine,
     StoreBills,
     StoredBills,
     Unanswered,
     View,
 )
 from tallymark_protocol.rules.joins import Joins
-from tallymark_protocol.totals.bill_lines import has_usage, is_used
+from tallymark_protocol.totals.bill_lines import has_usage, is_used, is_whole
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.differences import total_of
 from tallymark_query.bills.joined_lines import JoinedLines, Others
@@ -149,18 +150,25 @@ class _Completion:
 
     async def _joined(self, bill: BillInfo, adjustments: list[AdjustmentLine]) -> BillInfo:
         features = [one.code for one in self._sources.values() if one.is_feature and not one.is_deleted]
-        others = await self._lines.others(bill, features)
+        has_plans = self._read.view is not View.SHOWN or is_whole(self._read.asked)
+        others = await self._lines.others(bill, features, has_plans=has_plans)
         if others.is_due:
             self._due.append(bill.account_id)
         adjustments = adjustments + [one for one in others.adjustments if one.uid in self._sources]
         bill = self._with_adjustments(bill, adjustments)
         present = bill.present
         if bill.state != "closed":
-            lines = await self._joined_lines(bill, Lines(bill.usage, bill.features), others, is_present=False)
-            bill = msgspec.structs.replace(bill, usage=lines.usage, features=lines.features)
+            lines = await self._joined_lines(
+                bill, Lines(bill.usage, bill.features, bill.plans), others, is_present=False
+            )
+            bill = msgspec.structs.replace(
+                bill, usage=lines.usage, features=lines.features, plans=lines.plans or []
+            )
         if present is not None:
             present = await self._joined_lines(bill, present, others, is_present=True)
             bill = await self._with_sealed_corrections(bill, present)
+        if self._read.view is View.SHOWN:
+            bill = _with_names(bill, {one.account_id: one.account for one in others.bills})
         if self._read.asked.by_line and self._read.accounts is not None:
             return bill
         return msgspec.structs.replace(
@@ -182,7 +190,16 @@ class _Completion:
                 for line in usage
                 if view is not View.REVIEW or bill.state == "closed" or self._sources[line.uid].has_grace
             ]
-        return Lines(usage, [self._lines.feature(bill, line, months) for line in own.features])
+        plans = own.plans
+        if plans is not None:
+            joined = [
+                (other, line)
+                for other in others.bills
+                for line in (other.present.plans or () if is_present and other.present else other.plans)
+            ]
+            terms_ns = {**others.terms_ns, account: self._stored.terms_ns}
+            plans = self._lines.plans(bill, plans, joined, terms_ns)
+        return Lines(usage, [self._lines.feature(bill, line, months) for line in own.features], plans)
 
     async def _with_sealed_corrections(self, bill: BillInfo, present: Lines) -> BillInfo:
         """Return a bill whose present lines have the corrections that a grace time has kept out of the cells of joined accounts.
@@ -214,5 +231,20 @@ class _Completion:
             if (line.uid, line.start_ns) in known
         ]
         return msgspec.structs.replace(
-            bill, usage=shown, present=Lines(usage, present.features), is_changing=is_pending
+            bill, usage=shown, present=msgspec.structs.replace(present, usage=usage), is_changing=is_pending
         )
+
+
+def _with_names(bill: BillInfo, names: Mapping[int, str]) -> BillInfo:
+    """Return a bill whose plan lines name the joined accounts that had the plans."""
+
+    def named(lines: list[PlanLine]) -> list[PlanLine]:
+        return [
+            one
+            if one.account_id is None
+            else msgspec.structs.replace(one, account=names.get(one.account_id, ""))
+            for one in lines
+        ]
+
+    adjustments = [msgspec.structs.replace(one, plans=named(one.plans)) for one in bill.adjustments]
+    return msgspec.structs.replace(bill, plans=named(bill.plans), adjustments=adjustments)

@@ -36,6 +36,7 @@ from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import joint_mark
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.differences import due_adjustments
+from tallymark_query.bills.plan_differences import divided
 from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.senders import SentParts
 from tallymark_runtime.server.connection import with_deadline
@@ -231,7 +232,13 @@ class _Review:
         due = [
             (bill, line)
             for bill in bills
-            for line in due_adjustments(bill, sources, has_groups=bill.account_id not in erased, sent=sent)
+            for line in due_adjustments(
+                bill,
+                sources,
+                has_groups=bill.account_id not in erased,
+                sent=sent,
+                terms_ns=page.stored.terms_ns,
+            )
         ]
         parts = SentParts(
             senders, around.asking, self._reader.partition_count, self._joins, around.clock.now_ns()
@@ -239,7 +246,7 @@ class _Review:
         for bill, line in due:
             mark = marks if isinstance(marks, Mark) else marks[bill.account_id]
             caused = msgspec.structs.replace(line, correction=mark.correction, is_revert=mark.is_revert)
-            found += await parts.settled(caused, mark, bill)
+            found += divided(await parts.settled(caused, mark, bill))
         return found
 
     async def _change(self, partition: int, call: BillsChange) -> BillsChanged:

@@ -16,6 +16,7 @@ from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
+from tallymark_store.ledger.frozen_plans import plans_to_freeze
 from tallymark_store.ledger.records import (
     LedgerChange,
     SetBilling,
@@ -86,10 +87,17 @@ class AuditedChanges:
         at_ns: int = 0,
     ) -> None:
         """Write a change that was decided at `now_ns`, behind its entry. `at_ns` as in `append_ledger_change`."""
+        frozen = []
+        if isinstance(change, SubscriptionChanges) and (
+            frozen := plans_to_freeze(partition.fold, partition.judged.ledger, change)
+        ):
+            change = msgspec.structs.replace(change, frozen=frozen)
         if entry is not None:
             entry = audit.finished(msgspec.structs.replace(entry, requested_ns=now_ns), now_ns)
             self._own.append_at(partition, audit.event_of(entry), now_ns)
         self._store.control_records.append_ledger_change(partition, change, at_ns)
+        if frozen:
+            partition.frozen_end = partition.log_end
 
 
 def _account_of(change: LedgerChange) -> int | None:

@@ -2,39 +2,52 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.errors import (
-    InvalidRequestError,
-)
+from typing import Final
+
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_store.calls.bills.adjustments import last_closed
+from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.plan_grants import Plans, features_of
 from tallymark_store.ledger.subscriptions import phases_from
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_ns
 
+_SECOND_NS: Final = 10**9
+_RETRY_NS: Final = 600 * _SECOND_NS  # for which the instant that a refusal names stays possible
+
 
 def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, now_ns: int) -> None:
-    """Refuse a change in the past that a closed bill or dropped raw events rule out. Raises InvalidRequestError."""
+    """Refuse a change in the past that needs dropped raw events.
+
+    Raises:
+        InvalidRequestError: its `details["earliest_ns"]` is an instant from which on the change is possible.
+    """
     ledger, account = partition.judged.ledger, change.account
-    closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
-    if closed is not None and change.from_ns < closed.end_ns:
-        raise InvalidRequestError(
-            f"the account's bills are closed until {rfc3339(closed.end_ns)}: a subscription can't change earlier. "
-            "Closing a month covers every account, also one that had no usage then"
-        )
+    if partition.judged.rules.version < TERMS:
+        closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
+        if closed is not None and change.from_ns < closed.end_ns:
+            raise InvalidRequestError(
+                f"the account's bills are closed until {rfc3339(closed.end_ns)}, and a store in the cluster "
+                "can't adjust their plans yet: finish the upgrade",
+                details={"earliest_ns": closed.end_ns},
+            )
     phases = [
         *change.phases,
         *phases_from(ledger.subscriptions.of(account).get(change.group, ()), change.from_ns),
     ]
     ledger.learn(partition.judged.schemas)
+    starts, dropped = [change.from_ns, *(phase.start_ns for phase in change.phases)], []
     for uid in sorted({uid for phase in phases for uid in features_of(phase, plans)}):
-        if (place := ledger.place_of(uid)) not in ledger.versions.beginnings:
-            continue
-        kept_ns = raw_events_ns(ledger, partition.judged.schemas, place, now_ns)
-        starts = [change.from_ns, *(phase.start_ns for phase in change.phases)]
-        if any(one < kept_ns and ledger.needs_raw_events(account, place, one) for one in starts):
-            raise InvalidRequestError(
-                f"the raw events of the feature {ledger.features[place].feature.code!r} are kept from {rfc3339(kept_ns)} on: "
-                "a subscription can't change earlier"
-            )
+        if (place := ledger.place_of(uid)) in ledger.versions.beginnings:
+            kept_ns = raw_events_ns(ledger, partition.judged.schemas, place, now_ns)
+            if any(one < kept_ns and ledger.needs_raw_events(account, place, one) for one in starts):
+                dropped.append((kept_ns, ledger.features[place].feature.code))
+    if dropped:
+        kept_ns, code = max(dropped)
+        raise InvalidRequestError(
+            f"the raw events of the feature {code!r} are kept from {rfc3339(kept_ns)} on: "
+            "a subscription can't change earlier",
+            details={"earliest_ns": min(kept_ns + _RETRY_NS, now_ns) // _SECOND_NS * _SECOND_NS},
+        )

@@ -37,6 +37,7 @@ from tallymark_protocol.messages import (
     Message,
     StoreCorrections,
 )
+from tallymark_protocol.metric_kinds import PLANS_CODE, PLANS_UID
 from tallymark_protocol.rules.corrections import check_settlement, check_terms
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.corrections.work import Tools, Work
@@ -81,7 +82,8 @@ class CorrectionCalls:
             check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
             await self._uid(call.terms.metric_code)
             return await self._effect(call, asked)
-        uid = await self._uid(call.metric_code)
+        is_of_plans = call.metric_code == PLANS_CODE and self._store.catalog.get(PLANS_CODE) is None
+        uid = PLANS_UID if is_of_plans else await self._uid(call.metric_code)
         if isinstance(call, AdjustmentSettle):
             async with self.turn(partition):
                 return await self._settle(partition, call, uid)
@@ -218,6 +220,7 @@ def adjustment_line(partition: Partition, name: str, due_ns: int = 0) -> Adjustm
     return AdjustmentLine(
         name, change, one.correction, one.is_revert, one.created_ns, one.settlement, one.settled_ns, uid,
         fold.bills.details.get(name), due_ns, fold.bills.settled.get(name),
+        plans=fold.bills.plans.differences.get(name, []),
     )  # fmt: skip
 
 

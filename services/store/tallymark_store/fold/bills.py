@@ -17,6 +17,7 @@ from tallymark_protocol.messages import (
     BillsWatch,
     ClosingEnd,
     Mark,
+    PlanLine,
     Settlement,
 )
 from tallymark_protocol.periods.bill_periods import month_bounds, month_name
@@ -32,6 +33,14 @@ from tallymark_store.fold.level_marks import LevelMarks
 _LONGEST_NS: Final = 35 * DAY_NS  # of a line
 
 
+class ClosedPlans(msgspec.Struct):
+    """The plan lines that no page of closed bills has."""
+
+    # By account and end, of closed bills that store none: the lines as they were before a fact reached them.
+    frozen: dict[int, dict[int, list[PlanLine]]] = {}
+    differences: dict[str, list[PlanLine]] = {}  # by the id of an adjustment
+
+
 class Bills(msgspec.Struct):
     """The bills of a fold. `Corrections.adjustments` has their adjustments, too."""
 
@@ -40,6 +49,7 @@ class Bills(msgspec.Struct):
     details: dict[str, AdjustmentDetails] = {}  # by id, of the adjustments that reviews have made
     settled: dict[str, tuple[int, int]] = {}  # by id: the account and the end of the bill that has settled it
     levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
+    plans: ClosedPlans = msgspec.field(default_factory=ClosedPlans)
 
     def take(
         self,
@@ -100,6 +110,8 @@ class Bills(msgspec.Struct):
             corrections.adjustments[name] = line.uid, made
             if line.details is not None:
                 self.details[name] = line.details
+            if line.plans:
+                self.plans.differences[name] = line.plans
 
     def take_step(self, step: Step, offset: int) -> None:
         """Mark the accounts of a correction's step, if it reaches into closed lines."""
@@ -125,6 +137,7 @@ class Bills(msgspec.Struct):
         accounts = np.fromiter(self.marks.accounts, np.uint64, len(self.marks.accounts))
         marked = {account: self.marks.accounts[account] for account in accounts[is_own(accounts)].tolist()}
         shifted = np.fromiter(self.levels.accounts, np.uint64, len(self.levels.accounts))
+        frozen = np.fromiter(self.plans.frozen, np.uint64, len(self.plans.frozen))
         return Bills(
             self.closed.share(is_own),
             msgspec.structs.replace(self.marks, accounts=marked),
@@ -136,13 +149,20 @@ class Bills(msgspec.Struct):
                 self.levels.loads,
                 self.levels.latest_ns,
             ),
+            ClosedPlans(
+                {account: self.plans.frozen[account] for account in frozen[is_own(frozen)].tolist()},
+                {name: one for name, one in self.plans.differences.items() if name in ids},
+            ),
         )
 
     def encoded(self) -> bytes:
         """Return the state for a checkpoint and a digest; nothing where there is none."""
         if self.marks == Marks() and not self.details and not self.levels.metrics:
             return b""
-        return msgspec.msgpack.encode(self, enc_hook=np.ndarray.tobytes)
+        fields = msgspec.structs.asdict(self)
+        if self.plans == ClosedPlans():  # a replica that knows only rules 12 has the same digest
+            del fields["plans"]
+        return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
 
     @classmethod
     def decoded(cls, data: bytes) -> Bills:

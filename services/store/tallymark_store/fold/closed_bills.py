@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import bisect
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -16,8 +16,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.messages import BillInfo, ClosingEnd, GroupValue, LineSource, Row, UsageLine
-from tallymark_protocol.periods.account_months import MARGIN_NS
-from tallymark_protocol.periods.bill_periods import BillPeriod, month_bounds
+from tallymark_protocol.periods.account_months import MARGIN_NS, AccountMonths
+from tallymark_protocol.periods.bill_periods import BillPeriod, bill_periods, month_bounds, month_spec
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.erased import ERASED_TEXT
 
 Entries = npt.NDArray[Any]
@@ -71,8 +72,14 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
             own[:] = places
         if any(line.shares for line in features):
             features = [_without_names(line) for line in features]
+        plans = bill.plans if bill.keeps_plans else []
+        if any(line.account for line in plans):
+            plans = [msgspec.structs.replace(line, account="") for line in plans]
+        period = bill.month, bill.start_ns, bill.end_ns
         stored.append(
-            BillInfo(bill.account_id, bill.month, bill.start_ns, bill.end_ns, "closed", usage, features)
+            BillInfo(
+                bill.account_id, *period, "closed", usage, features, plans=plans, keeps_plans=bill.keeps_plans
+            )
         )
     texts = {account: own for account, own in texts.items() if own and not is_erased(account)}
     return Page(zlib.compress(_encode((sources, stored)), 1), _packed(texts))
@@ -158,6 +165,14 @@ class ClosedBills(msgspec.Struct):
     def is_closed(self, account: int, bill: BillPeriod) -> bool:
         """Return whether a bill is closed."""
         return bool(self.empty_since(account, bill)) or self.is_stored(account, bill)
+
+    def periods(self, account: int, months: AccountMonths) -> Iterator[BillPeriod]:
+        """Yield an account's closed bills, the latest first."""
+        for month in reversed(self.months):
+            if month in self.closings or len(self.between(month, account, account)):
+                for bill in reversed(bill_periods(months, month_spec(month), TIME_END_NS - 1)):
+                    if self.is_closed(account, bill):
+                        yield bill
 
     def read(self, entries: Entries, sources: dict[int, LineSource]) -> dict[tuple[int, int], BillInfo]:
         """Return bills by account and end, and add the sources of their lines to `sources`."""

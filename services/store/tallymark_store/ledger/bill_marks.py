@@ -1,11 +1,21 @@
-"""Marks the accounts whose closed bill lines a LEDGER record may change."""
+"""Marks the accounts whose closed bill lines a LEDGER record may change, and keeps the plan lines that it freezes."""
 
 from __future__ import annotations
+
+from msgspec.structs import astuple
 
 from tallymark_protocol.messages import Mark
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.ledger.records import LedgerChange, Recount, billing_in
+from tallymark_store.fold.bill_marks import Marks
+from tallymark_store.fold.rules import TERMS
+from tallymark_store.ledger.records import (
+    AccountRecount,
+    LedgerChange,
+    Recount,
+    SubscriptionChanges,
+    billing_in,
+)
 
 
 def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
@@ -13,6 +23,8 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     marks = fold.bills.marks
     if (billing := billing_in(change)) is not None and billing.from_ns < marks.until_ns:
         marks.mark(billing.account, Mark(billing.from_ns, TIME_END_NS), offset)
+    if isinstance(change, SubscriptionChanges) and fold.rules.version >= TERMS:
+        _mark_subscriptions(fold, change, offset)
     if not isinstance(change, Recount):
         return
     for recount in change.accounts:
@@ -24,3 +36,22 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             )
             mark = Mark(max(months[0].start_ns, 0), changed_ns, is_sealed)
             marks.mark(recount.account, mark, offset, is_effect=True)
+        if marks.until_ns and fold.rules.version >= TERMS:
+            _mark_new_grants(marks, recount, offset)
+
+
+def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) -> None:
+    for account, end_ns, lines in map(astuple, change.frozen):
+        fold.bills.plans.frozen.setdefault(account, {}).setdefault(end_ns, lines)
+    for one in change.changes:
+        if one.from_ns < fold.bills.marks.until_ns:
+            fold.bills.marks.mark(one.account, Mark(max(one.from_ns, 0), TIME_END_NS), offset)
+
+
+def _mark_new_grants(marks: Marks, recount: AccountRecount, offset: int) -> None:
+    """Mark an account whose backdated grant may cover what a plan had covered. That changes no month."""
+    known = marks.accounts.get(recount.account)
+    seen = 0 if known is None else known.seen
+    starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
+    if starts and min(starts) < marks.until_ns:
+        marks.mark(recount.account, Mark(max(min(starts), 0), TIME_END_NS), offset, is_effect=True)

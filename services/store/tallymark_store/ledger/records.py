@@ -8,6 +8,7 @@ import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import ZoneTable
@@ -147,6 +148,14 @@ class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     phases: list[Phase]
 
 
+class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):
+    """The plan lines of a closed bill that doesn't store them, before a change reaches the bill."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    end_ns: _Word
+    lines: list[PlanLine]
+
+
 class SubscriptionChanges(
     msgspec.Struct, frozen=True, tag="subscriptions", forbid_unknown_fields=True, omit_defaults=True
 ):
@@ -155,6 +164,7 @@ class SubscriptionChanges(
     changes: list[TimelineChange]
     plan: PlanRecord | None = None  # a version that the changes name, and no earlier record has
     billing: SetBilling | None = None  # takes effect first
+    frozen: list[FrozenPlans] = []
 
 
 class OwnCap(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -74,6 +74,7 @@ class Partition:
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
         self.refusals = Refusals()
+        self.frozen_end = 0  # the offset behind the last record that has frozen plan lines
         self._led_since_ns = _NEVER  # when it began to take appends, by the leader's clock
 
         self.judged = JudgedState(dedup_window_ns=dedup_window_ns, salt=salt)

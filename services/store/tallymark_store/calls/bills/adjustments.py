@@ -9,9 +9,8 @@ import numpy.typing as npt
 
 from tallymark_protocol.messages import AdjustmentLine
 from tallymark_protocol.periods.account_months import AccountMonths
-from tallymark_protocol.periods.bill_periods import BillPeriod, bill_periods, month_spec
+from tallymark_protocol.periods.bill_periods import BillPeriod
 from tallymark_protocol.periods.boundaries import DAY_NS
-from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.corrections.calls import adjustment_line
 from tallymark_store.fold import Fold
 from tallymark_store.partition.partition import Partition
@@ -61,10 +60,4 @@ class AccountAdjustments:
 
 def last_closed(fold: Fold, account: int, months: AccountMonths) -> BillPeriod | None:
     """Return an account's latest closed bill."""
-    closed = fold.bills.closed
-    for month in reversed(closed.months):
-        if month in closed.closings or len(closed.between(month, account, account)):
-            for bill in reversed(bill_periods(months, month_spec(month), TIME_END_NS - 1)):
-                if closed.is_closed(account, bill):
-                    return bill
-    return None
+    return next(fold.bills.closed.periods(account, months), None)

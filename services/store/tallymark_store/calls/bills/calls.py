@@ -28,6 +28,7 @@ from tallymark_protocol.messages import (
     StoredBills,
     View,
 )
+from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
@@ -169,6 +170,10 @@ class BillCalls:
         store.folding.check_kept(partition)
         if partition.fold is not fold or fold.schemas.changes != schemas:
             raise UnavailableError("a metric or a load changed while the bills were being read: try again")
+        if (
+            min(partition.frozen_end, partition.log_end) > as_of
+        ):  # the ledger had a change that the fold lacked
+            raise UnavailableError("a subscription changed while closed bills were being read: try again")
         return found
 
     async def _marks(self, partition: Partition, call: MarksGet) -> MarksResult:
@@ -205,6 +210,8 @@ class BillCalls:
                     open_ns, ranges[-1].end_ns if ranges else subject.base(closed.start_ns).start_ns
                 )
             times[subject.source.uid] = max(open_ns, 0)
+        if closed is not None:
+            times[PLANS_UID] = closed.end_ns
         return OpenSinceResult(times)
 
     # ------------------------------------------------------------ changing

@@ -26,21 +26,25 @@ from tallymark_protocol.messages import (
     FeatureLine,
     Lines,
     LineSource,
+    PlanLine,
     StoredBills,
     Unanswered,
     UsageLine,
     View,
 )
+from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_protocol.totals.bill_lines import has_usage, is_empty, is_used, keys_for, regrouped
+from tallymark_protocol.totals.bill_lines import has_usage, is_empty, is_used, is_whole, keys_for, regrouped
 from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
 from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.parts import counting
+from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.plan_lines import plan_lines
+from tallymark_store.ledger.plan_usage import PlanUsage
 from tallymark_store.partition.partition import Partition
 
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
@@ -86,13 +90,14 @@ class BillsPage:
         self._accounts: list[int] = []
         self._rows = 0
         self._turns = Turns()
-        ledger, asked = partition.judged.ledger, read.asked
-        is_whole = (
-            read.view is View.SHOWN
-            and not asked.by_line
-            and asked.metrics is asked.features is asked.covered is None
-        )
-        self._has_plans = is_whole and bool(ledger.subscriptions.accounts or ledger.versions.default_plans)
+        ledger = partition.judged.ledger
+        self._is_whole = is_whole(read.asked)
+        self._has_terms = partition.judged.rules.version >= TERMS
+        self._has_plans = self._is_whole if read.view is View.SHOWN else self._has_terms
+        if read.view is View.SHARE:
+            self._has_plans &= read.has_plans
+        self._is_any_plan = bool(ledger.subscriptions.accounts or ledger.versions.default_plans)
+        self._places = {one.source.uid: one.number for one in subjects if one.source.is_feature}
 
     async def run(self, as_of: int) -> StoredBills:
         """Return the answer. Raises as `PartitionReads.compute`, but names the accounts whose lines can't be read."""
@@ -136,6 +141,7 @@ class BillsPage:
             if fold.erased.end
             else [],
             read.after < 0 and marks.is_any_due() and any(map(self._needs_lines, self._layouts.common)),
+            self._partition.judged.rules.terms_ns,
         )
 
     def _shown_sources(self) -> list[LineSource]:
@@ -231,8 +237,10 @@ class BillsPage:
             if read.asked.by_line and read.accounts is not None and not (is_omitted and is_empty(bill)):
                 bill = self._with_empty_lines(bill, layout)
             if self._has_plans:
-                plans = plan_lines(self._partition.judged.ledger, account, Period(bill.start_ns, bill.end_ns))
-                bill = msgspec.structs.replace(bill, plans=plans)
+                usage = PlanUsage(self._partition.judged.ledger, account)
+                bill = self._with_plans(bill, usage)
+                if usage.has_replayed:
+                    await self._turns.step()
             if (
                 (is_kept and not is_omitted)
                 or account in self._joined
@@ -248,6 +256,34 @@ class BillsPage:
             ]
         bills += found
         adjustments += own
+
+    def _with_plans(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
+        """Return a bill with its plan lines, as it has them and as they would be now."""
+        account, view, present = bill.account_id, self._read.view, bill.present
+        if (view is View.CLOSING and bill.state != "ended") or (bill.keeps_plans and present is None):
+            return bill
+        plans = []
+        if self._is_any_plan:
+            plans = plan_lines(self._partition.judged.ledger, account, Period(bill.start_ns, bill.end_ns))
+
+        def with_features(features: list[FeatureLine]) -> list[PlanLine]:
+            months = [(self._places[line.uid], line) for line in features if is_used(line)]
+            return usage.lines(plans, months) if plans else []
+
+        if bill.state != "closed":
+            shown = with_features(bill.features)
+        elif bill.keeps_plans:
+            shown = bill.plans
+        else:
+            shown = self._fold.bills.plans.frozen.get(account, {}).get(bill.end_ns, plans)
+        if present is not None:
+            is_same = bill.state != "closed" and present.features == bill.features
+            present = Lines(
+                present.usage, present.features, shown if is_same else with_features(present.features)
+            )
+        return msgspec.structs.replace(
+            bill, plans=shown, present=present, keeps_plans=bill.keeps_plans or view is View.CLOSING
+        )
 
     def _all_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
         known = {(line.uid, line.start_ns): line for line in lines}
@@ -278,6 +314,8 @@ class BillsPage:
         if not found or self._read.view >= View.REVIEW:
             return found
         bills = {(account, layout.bill.end_ns) for layout in layouts if layout.has_adjustments}
+        if not self._is_whole:
+            found = [msgspec.structs.replace(one, plans=[]) for one in found if one.uid != PLANS_UID]
         return [
             one
             for one in found
@@ -342,7 +380,7 @@ class BillsPage:
                 else None
             )
         if read.view is View.CLOSING:
-            return msgspec.structs.replace(stored, usage=[], features=[])
+            return msgspec.structs.replace(stored, usage=[], features=[], plans=[])
         # A question for one of a metric's own periods has that line alone.
         only = {slot.start_ns for slot in (*layout.usage, *layout.features)} if read.asked.by_line else None
         usage = []
@@ -358,7 +396,8 @@ class BillsPage:
             for one in stored.features
             if one.uid in self._sources or is_wanted(self._stored_sources[one.uid], read)
         ]
-        return msgspec.structs.replace(stored, usage=usage, features=features, account=name)
+        plans = stored.plans if self._has_plans else []
+        return msgspec.structs.replace(stored, usage=usage, features=features, account=name, plans=plans)
 
     def _feature_lines(
         self, account: int, slots: list[Slot], *, keeps_empty: bool

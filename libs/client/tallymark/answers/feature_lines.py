@@ -1,0 +1,75 @@
+"""The result types for the lines of features and plans, which bills and adjustments have."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from tallymark.answers.feature_usage import FeatureUsage
+from tallymark.answers.results import wide
+from tallymark_protocol import messages
+from tallymark_protocol.periods.boundaries import Period
+
+
+class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
+    """A bill's line for the usage of one feature. Amounts are stored integers, as in `grant`: units times 10^`decimals`."""
+
+    # The part of `over` that arose under a hard limit, which the customer did not agree to pay for.
+    over_hard_limit: int
+    decimals: int  # the number of decimal places in the amounts
+    accounts: list[FeatureUsage]  # each joined account's share; empty if no join affects the line
+
+
+class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
+    """A bill's line for a time in which the account was on a plan."""
+
+    plan: str  # the plan's code
+    version: int
+    period: Period  # the part of the bill's period
+    quantity: int  # in an adjustment, the difference
+    is_trial: bool
+    is_default: bool  # the account had no subscription, so the default plan held
+    # The usage that the plan's own allowance covered in `period`, and the overage; in an adjustment, the differences.
+    features: list[FeatureLine] = []
+    account_id: int = 0  # the account that had the plan: the bill's account, or a joined account
+    account: str = ""  # its name, or its number as text
+
+
+def plan_line_of(
+    line: messages.PlanLine,
+    payer: messages.BillInfo | messages.TotalChange,
+    sources: Mapping[int, messages.LineSource],
+) -> PlanLine:
+    """Read a plan line of a bill or of an adjustment. `sources` has those of its features, by uid."""
+    number, name = (
+        (payer.account_id, payer.account) if line.account_id is None else (line.account_id, line.account)
+    )
+    name, period = name or str(number), Period(line.start_ns, line.end_ns)
+    features = [
+        FeatureLine(
+            account_id=number,
+            account=name,
+            feature=sources[one.uid].code,
+            period=period,
+            used=wide(one.included) + wide(one.over),
+            included=wide(one.included),
+            over=wide(one.over),
+            over_hard_limit=one.hard,
+            decimals=sources[one.uid].decimals or 0,
+            accounts=[],
+        )
+        for one in line.features or ()
+        if one.uid in sources
+    ]
+    return PlanLine(
+        plan=line.plan,
+        version=line.version,
+        period=period,
+        quantity=line.quantity,
+        is_trial=line.is_trial,
+        is_default=line.is_default,
+        features=features,
+        account_id=number,
+        account=name,
+    )
