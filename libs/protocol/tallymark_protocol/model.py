@@ -227,6 +227,7 @@ class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     caps: list[Cap] = []  # plans only; a feature has its own `caps`
 
 
+Term = Literal["month", "year"]
 PlanKind = Literal["base", "add_on", "pack"]
 
 
@@ -246,6 +247,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     stripe_prices: list[str] = []  # the ids or lookup keys of the Stripe prices that stand for the plan
     valid_days: int | None = None  # packs only: the credits expire after this many days; None means never
     version: int = 0  # set by the server, counting from 1
+    term: Term = "month"  # that one payment covers; cancellations and downgrades wait for its end
 
 
 class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from tallymark_ingest.audit_log import AuditLog
 from tallymark_protocol.definitions.features import grants_metric
@@ -27,6 +27,11 @@ from tallymark_protocol.messages import (
 from tallymark_runtime.server.audited_changes import Actor, name_of
 
 A = TypeVar("A", bound=Message)
+
+_KINDS: Final = {
+    "subscribe_with_terms": "subscribe",
+    "withdraw_kind": "withdraw_change",
+}  # of entries, by tag
 
 
 def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
@@ -60,7 +65,8 @@ def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
         if isinstance(call, EventVoid):  # the leader adds the event's place as the subject
             kind, event = "void" if call.amendment is None else "amend", call.event
             return entry(kind, [identity, event], event.account_id, [event.metric_code], "", call.reason)
-        return entry(str(call.__struct_config__.tag), identity, call.account_id, [], call.plan)
+        tag = str(call.__struct_config__.tag)
+        return entry(_KINDS.get(tag, tag), identity, call.account_id, [], call.plan)
     # Released SDKs run these steps of operations themselves.
     if isinstance(call, AdjustmentSettle):
         subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"

@@ -99,6 +99,13 @@ class PlanAdmin:
             return PlansResult([record.plan for record in records if not record.deleted])
         if not isinstance(call, PlanDelete):
             check_plan(call.plan)
+            if call.plan.term != "month":
+                await check_nodes(
+                    self._coordinator,
+                    lambda node: node.knows_terms,
+                    "doesn't support yearly terms",
+                    ALL_ROLES,
+                )
         await check_nodes(
             self._coordinator, lambda node: node.knows_operations, "doesn't support plans", ALL_ROLES
         )

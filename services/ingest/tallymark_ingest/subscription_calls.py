@@ -26,6 +26,7 @@ from tallymark_protocol.messages import (
     SubscriptionChange,
     SubscriptionList,
     SubscriptionsResult,
+    SubscriptionUpdate,
 )
 from tallymark_protocol.rules.subscriptions import check_change
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
@@ -86,7 +87,10 @@ class SubscriptionCalls:
             # A subscription may have outrun its plan's deletion, so deleted plans count.
             if not known.last_version(call.plan):
                 raise unknown_plan(call.plan)
-            return None
+            is_dated = isinstance(getattr(call, "when", None), int)
+            if not is_dated and not isinstance(call, SubscriptionUpdate):
+                return None
+            return known.current(call.plan)  # for its group: the subscription may arrive later
         record = known.find(call.plan, call.version)
         if isinstance(call, MigrationStep):
             known.find(call.plan, call.from_version)

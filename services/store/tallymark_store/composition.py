@@ -169,6 +169,7 @@ def compose(
             knows_joins=True,
             knows_amounts=True,
             knows_moves=True,
+            knows_terms=True,
             knows_operations=True,
             copies_coordinator=config.copies_coordinator,
         ),

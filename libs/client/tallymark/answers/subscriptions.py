@@ -7,15 +7,15 @@ import datetime as dt
 import msgspec
 
 from tallymark_protocol import messages
-from tallymark_protocol.model import Allowance, PlanKind
+from tallymark_protocol.model import Allowance, PlanKind, Term
 from tallymark_protocol.periods.instants import from_ns
 
 
 class ScheduledChange(msgspec.Struct, frozen=True, kw_only=True):
-    """The next change of a subscription: a downgrade, a cancellation, a migration or the end of a trial."""
+    """The next change of a subscription: a downgrade, a cancellation, a migration, a pause or the end of a trial."""
 
     at: dt.datetime
-    plan: str | None  # None: the subscription ends
+    plan: str | None  # None: the subscription ends, or is paused
     version: int | None
     quantity: int | None
 
@@ -37,6 +37,11 @@ class Subscription(msgspec.Struct, frozen=True, kw_only=True):
     ends_at: dt.datetime | None  # when the account leaves the plan; None if that isn't scheduled
     next: ScheduledChange | None
     source: str  # who manages the subscription, such as "stripe"; "" if nobody was named
+    anchor: dt.datetime | None = (
+        None  # from which the paid terms count; None if they follow the billing months
+    )
+    term: Term = "month"
+    term_ends_at: dt.datetime | None = None  # the end of the running term or trial; None if none is running
 
 
 class AllowanceChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,7 +59,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True):
     plan: str
     version: int  # that the accounts get
     at_once: dict[int, int]  # by former version, the number of accounts that change immediately
-    scheduled: dict[int, int]  # the same for accounts that change later, mostly at their month's end
+    scheduled: dict[int, int]  # the same for accounts that change later, mostly at their term's end
     changes: list[AllowanceChange]
 
     @property
@@ -81,4 +86,7 @@ def subscription_of(info: messages.SubscriptionInfo) -> Subscription:
         trial_ends_at=from_ns(info.trial_ends_ns) if info.trial_ends_ns else None,
         ends_at=from_ns(info.ends_ns) if info.ends_ns else None,
         next=following,
+        anchor=from_ns(info.anchor_ns) if info.anchor_ns else None,
+        term=info.term,
+        term_ends_at=from_ns(info.term_ends_ns) if info.term_ends_ns else None,
     )

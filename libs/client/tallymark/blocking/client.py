@@ -325,6 +325,9 @@ class Client(BlockingCalls):
 
     subscribe = blocking(AsyncClient.subscribe)
     cancel = blocking(AsyncClient.cancel)
+    change_subscription = blocking(AsyncClient.change_subscription)
+    pause = blocking(AsyncClient.pause)
+    resume = blocking(AsyncClient.resume)
     withdraw_change = blocking(AsyncClient.withdraw_change)
     subscriptions = blocking(AsyncClient.subscriptions)
     entitlements = blocking(AsyncClient.entitlements)

@@ -15,13 +15,19 @@ from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol import messages
 from tallymark_protocol.definitions.plans import check_allowances
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.messages import AfterTrial, EntitlementsResult, FirstMonth, SubscriptionsResult
-from tallymark_protocol.model import Allowance
+from tallymark_protocol.messages import (
+    AfterTrial,
+    ChangeKind,
+    EntitlementsResult,
+    FirstMonth,
+    SubscriptionsResult,
+)
+from tallymark_protocol.model import Allowance, Term
 from tallymark_protocol.periods.instants import Instant, instant_of_argument
 from tallymark_protocol.rules.subscriptions import check_change
 from tallymark_protocol.wire.codec import checked
 
-When = Literal["now", "month_end"] | Instant
+When = Literal["now", "month_end", "term_end"] | Instant
 
 
 class AsyncSubscriptionCalls(AsyncQueryCalls):
@@ -44,22 +50,25 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         billing_day: int | None = None,
         time_zone: str | None = None,
         source: str | None = None,
+        anchor: Instant | None = None,
+        term: Term | None = None,
         timeout: float | None = None,
     ) -> Subscription:
         """Put an account on a plan, in place of any other plan of the same group, and return the subscription.
 
-        An upgrade takes effect immediately, and keeps the month's usage. A downgrade waits for the end of the account's month: the
-        result then has the current plan, with the change in `next`. The call replaces changes that were scheduled, and is
-        idempotent. If the account has no billing day, its months start with the subscription.
+        An upgrade takes effect immediately, and keeps the month's usage. A downgrade waits for the end of the paid term: the
+        result then has the current plan, with the change in `next`. The call ends a trial or a pause, replaces changes that
+        were scheduled, and is idempotent. To change only seats or overrides, use `change_subscription`. If the account has no
+        billing day, its months start with the subscription.
 
         Args:
             account: the account's name or number.
             plan: the plan's code.
             quantity: the number of seats, or of add-ons. None keeps the account's quantity, or means 1.
             overrides: by feature, allowances that replace the plan's for this account. None keeps them if the plan stays.
-            when: "now", "month_end", or an instant in the past or the future. None lets only a downgrade wait.
+            when: "now", "term_end", "month_end", or an instant in the past or the future. None lets only a downgrade wait.
             first_month: the allowance for the month of the change. "whole" is the new plan's full amount, "prorated" adds the
-                difference in proportion to the time left, and "new" starts a new billing month now.
+                difference in proportion to the time left, and "new" starts a new term with a full allowance.
             trial_days: makes the subscription a trial of this length.
             trial_ends_at: makes the subscription a trial until this instant.
             after_trial: "end" returns the account to its former plan. "continue" keeps it on this plan.
@@ -67,16 +76,21 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             version: the plan's version. None keeps a subscriber's version, and gives others the current one.
             billing_day: the billing day that a first subscription or `first_month="new"` sets; None means the day on which it starts.
             time_zone: the IANA time zone of the billing months of an account that has no billing day; None means UTC.
+                With an anchor, "UTC" makes the terms count in UTC whatever the account's zone.
             source: a label for the system that manages the subscription. None keeps it if the plan stays.
+            anchor: an instant at which a term begins, such as that of the payment. None keeps the subscription's anchor, or lets
+                its terms follow the account's billing months.
+            term: what one payment covers, "month" or "year". None keeps it if the plan stays, and is otherwise the plan's.
             timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: there is no such plan, version or feature.
-            InvalidRequestError: the arguments are invalid, or the change would reach into a closed bill.
+            InvalidRequestError: the arguments are invalid, or the change needs raw events that were dropped.
             UnavailableError: no response within the timeout; call again.
         """
         check_allowances(overrides or {})
-        call = messages.Subscribe(
+        kind = messages.Subscribe if anchor is None and term is None else messages.SubscribeWithTerms
+        call = kind(
             0,
             plan,
             version,
@@ -91,11 +105,48 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             time_zone,
             source,
             billing_day,
+            anchor_ns=None if anchor is None else instant_of_argument(anchor),
+            term=term,
         )
         found = await self._change_subscription(account, call, timeout)
         if found.subject is None:
             raise RemoteProtocolError("the response lacks the subscription")
         return subscription_of(found.subject)
+
+    async def change_subscription(
+        self,
+        account: Account,
+        plan: str,
+        *,
+        quantity: int | None = None,
+        overrides: Mapping[str, Allowance] | None = None,
+        when: When | None = None,
+        first_month: Literal["whole", "prorated"] = "whole",
+        timeout: float | None = None,
+    ) -> Subscription | None:
+        """Change the seats or the overrides of a subscription, and return it. Its trial and all else that is scheduled stay.
+
+        A downgrade, such as fewer seats, waits for the end of the paid term. The call replaces a change of the same kind that
+        waits, and is idempotent. A change with an instant may arrive before the subscription does: the result is then None.
+
+        Args:
+            account: the account's name or number.
+            plan: the code of the plan that the account is on.
+            quantity: the number of seats, or of add-ons. None keeps it.
+            overrides: as in `subscribe`. None keeps them, and `{}` removes them.
+            when: as in `subscribe`.
+            first_month: "whole" or "prorated", as in `subscribe`.
+            timeout: in seconds, including retries.
+
+        Raises:
+            NotFoundError: there is no such plan or feature, or no account has this name.
+            InvalidRequestError: the arguments are invalid, or the account has no subscription to the plan.
+        """
+        check_allowances(overrides or {})
+        own = None if overrides is None else dict(overrides)
+        call = messages.SubscriptionUpdate(0, plan, quantity, own, _when_of(when), first_month)
+        found = await self._change_subscription(account, call, timeout)
+        return None if found.subject is None else subscription_of(found.subject)
 
     async def cancel(
         self,
@@ -112,7 +163,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         Args:
             account: the account's name or number.
             plan: the plan's code; None means all plans, including add-ons.
-            when: as in `subscribe`. None means the end of the account's month, or of its trial.
+            when: as in `subscribe`. None means the end of the paid term, or of the trial.
             timeout: in seconds, including retries.
 
         Raises:
@@ -123,14 +174,52 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             *map(subscription_of, (await self._change_subscription(account, call, timeout)).subscriptions)
         ]
 
-    async def withdraw_change(
-        self, account: Account, plan: str | None = None, *, timeout: float | None = None
+    async def pause(
+        self,
+        account: Account,
+        plan: str | None = None,
+        *,
+        when: When | None = None,
+        timeout: float | None = None,
     ) -> list[Subscription]:
-        """Withdraw a scheduled downgrade or cancellation, for one plan or for all. Otherwise the same as `cancel`.
+        """Pause the subscription to a plan, or all subscriptions, by default now. Return the account's subscriptions, paused ones last.
 
-        Trials still end, and scheduled migrations still happen.
+        The default plan holds meanwhile. The subscription keeps its version, quantity, overrides, anchor and rollover.
+
+        Raises:
+            NotFoundError: there is no such plan, or no account has this name.
+            InvalidRequestError: the account has no such subscription.
         """
-        call = messages.SubscriptionWithdraw(0, _plan_of(plan))
+        call = messages.SubscriptionPause(0, _plan_of(plan), _when_of(when))
+        return _with_paused(await self._change_subscription(account, call, timeout))
+
+    async def resume(
+        self,
+        account: Account,
+        plan: str | None = None,
+        *,
+        when: When | None = None,
+        timeout: float | None = None,
+    ) -> list[Subscription]:
+        """End a pause, by default now. Otherwise the same as `pause`."""
+        call = messages.SubscriptionResume(0, _plan_of(plan), _when_of(when))
+        return _with_paused(await self._change_subscription(account, call, timeout))
+
+    async def withdraw_change(
+        self,
+        account: Account,
+        plan: str | None = None,
+        *,
+        kind: ChangeKind | None = None,
+        timeout: float | None = None,
+    ) -> list[Subscription]:
+        """Withdraw what is scheduled for one plan or for all. Otherwise the same as `cancel`.
+
+        `kind` is "plan", "quantity", "overrides", "cancellation", "pause", or "end" for the `ends_at` of a contract. None means
+        all but "end". Trials still end, and scheduled migrations still happen.
+        """
+        message = messages.SubscriptionWithdraw if kind is None else messages.SubscriptionWithdrawKind
+        call = message(0, _plan_of(plan), kind=kind)
         return [
             *map(subscription_of, (await self._change_subscription(account, call, timeout)).subscriptions)
         ]
@@ -139,7 +228,8 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         self, account: Account, call: messages.SubscriptionChange, timeout: float | None
     ) -> SubscriptionsResult:
         check_change(checked(call, "a subscription"))
-        if isinstance(call, messages.Subscribe):
+        is_early = isinstance(call, messages.SubscriptionUpdate) and isinstance(call.when, int)
+        if isinstance(call, messages.Subscribe) or is_early:
             number = await self.account_number(account, timeout=timeout, registers=True)
         else:
             number = await self._registered_number(account, timeout)
@@ -151,11 +241,16 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
 
         return await change(self, attempt, timeout)
 
-    async def subscriptions(self, account: Account, *, timeout: float | None = None) -> list[Subscription]:
-        """Return an account's current and scheduled subscriptions, base plans first, including the default plan if it holds."""
+    async def subscriptions(
+        self, account: Account, *, include_paused: bool = False, timeout: float | None = None
+    ) -> list[Subscription]:
+        """Return an account's current and scheduled subscriptions, base plans first, including the default plan if it holds.
+
+        With `include_paused`, its paused subscriptions follow.
+        """
         asked = messages.SubscriptionList(await self._number_of(account, timeout))
         found: SubscriptionsResult = await self._call_new(asked, SubscriptionsResult, timeout)
-        return [*map(subscription_of, found.subscriptions)]
+        return _with_paused(found) if include_paused else [*map(subscription_of, found.subscriptions)]
 
     async def entitlements(self, account: Account, *, timeout: float | None = None) -> dict[str, Entitlement]:
         """Return an account's `Entitlement` for every feature that the key covers, by the feature's code."""
@@ -164,14 +259,18 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         return {code: entitlement_of(one) for code, one in found.features.items()}
 
 
+def _with_paused(found: SubscriptionsResult) -> list[Subscription]:
+    return [*map(subscription_of, (*found.subscriptions, *found.paused))]
+
+
 def _when_of(when: When | None) -> messages.When:
-    if when is None or when == "now" or when == "month_end":
+    if when is None or when == "now" or when == "month_end" or when == "term_end":
         return when  # type: ignore[return-value]
     try:
         return instant_of_argument(when)
     except InvalidRequestError as error:
         raise InvalidRequestError(
-            f"`when` must be 'now', 'month_end' or an instant: {error.message}"
+            f"`when` must be 'now', 'month_end', 'term_end' or an instant: {error.message}"
         ) from None
 
 

@@ -74,6 +74,8 @@ def check_plan(plan: Plan) -> None:
         _check_pack(plan)
     elif plan.valid_days is not None:
         raise _invalid("only a pack has valid_days: a subscription lasts until it is cancelled")
+    if plan.term != "month" and (plan.default or plan.kind == "pack"):
+        raise _invalid("a pack and the default plan have no subscribers, and so no term")
     if plan.default:
         _check_default(plan)
 

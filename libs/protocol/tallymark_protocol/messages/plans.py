@@ -9,14 +9,16 @@ from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.features import EntitlementResult
 from tallymark_protocol.messages.single_changes import CallOrder
-from tallymark_protocol.model import Allowance, Plan, PlanKind
+from tallymark_protocol.model import Allowance, Plan, PlanKind, Term
 
-# When a change takes effect; a number is an instant. None: a downgrade waits for the month's end, and other changes don't.
-When = Literal["now", "month_end"] | int | None
+# When a change takes effect; a number is an instant. None: a downgrade waits for the term's end, and other changes don't.
+When = Literal["now", "month_end", "term_end"] | int | None
 # What an account gets for the month in which it changes its plan.
 FirstMonth = Literal["whole", "prorated", "new"]
 AfterTrial = Literal["end", "continue"]
-SubscriptionState = Literal["active", "trial", "scheduled", "default", "ended"]
+SubscriptionState = Literal["active", "trial", "scheduled", "default", "ended", "paused"]
+# What can be scheduled, and withdrawn. An "end" is that of a contract, and a "pause" includes its end.
+ChangeKind = Literal["plan", "quantity", "overrides", "cancellation", "end", "pause"]
 
 
 class PlanCreate(Message, frozen=True, tag="plan_create"):
@@ -67,7 +69,7 @@ class SubscriberCounts(Message, frozen=True):
 
 
 class Subscribe(Message, frozen=True, tag="subscribe"):
-    """Put an account on a plan. The answer is a SubscriptionsResult, as for the next four calls."""
+    """Put an account on a plan. The answer is a SubscriptionsResult, as for the calls up to SubscriberList."""
 
     account_id: int
     plan: str
@@ -83,6 +85,42 @@ class Subscribe(Message, frozen=True, tag="subscribe"):
     zone: str | None = None  # for an account without a billing day
     source: str | None = None  # None: it stays if the plan does
     billing_day: int | None = None  # where the call sets one; None: the day on which it takes effect
+    order: CallOrder = CallOrder()
+    anchor_ns: int | None = None  # None: it stays
+    term: Term | None = None  # None: the plan's, or the account's if the plan stays
+
+
+class SubscribeWithTerms(Subscribe, frozen=True, tag="subscribe_with_terms"):
+    """A Subscribe with an anchor or a term. A release without these refuses the tag, but would ignore the fields."""
+
+
+class SubscriptionUpdate(Message, frozen=True, tag="change_subscription"):
+    """Change the quantity or the overrides of a subscription, and nothing else."""
+
+    account_id: int
+    plan: str
+    quantity: int | None = None
+    overrides: dict[str, Allowance] | None = None
+    when: When = None
+    first_month: Literal["whole", "prorated"] = "whole"
+    order: CallOrder = CallOrder()
+
+
+class SubscriptionPause(Message, frozen=True, tag="pause"):
+    """Pause one of an account's subscriptions, or all of them."""
+
+    account_id: int
+    plan: str = ""
+    when: When = None
+    order: CallOrder = CallOrder()
+
+
+class SubscriptionResume(Message, frozen=True, tag="resume"):
+    """End the pause of one of an account's subscriptions, or of all of them."""
+
+    account_id: int
+    plan: str = ""
+    when: When = None
     order: CallOrder = CallOrder()
 
 
@@ -101,6 +139,11 @@ class SubscriptionWithdraw(Message, frozen=True, tag="withdraw_change"):
     account_id: int
     plan: str = ""
     order: CallOrder = CallOrder()
+    kind: ChangeKind | None = None  # None: all but "end"
+
+
+class SubscriptionWithdrawKind(SubscriptionWithdraw, frozen=True, tag="withdraw_kind"):
+    """A SubscriptionWithdraw with a kind, under a tag of its own as SubscribeWithTerms."""
 
 
 class SubscriptionList(Message, frozen=True, tag="subscription_list"):
@@ -142,6 +185,9 @@ class SubscriptionInfo(Message, frozen=True):
     ends_ns: int = 0  # when the account leaves the plan; 0: that isn't scheduled
     source: str = ""
     following: ScheduledChange | None = None
+    anchor_ns: int = 0  # 0: the terms follow the account's billing months
+    term: Term = "month"
+    term_ends_ns: int = 0  # of the running term; 0: none is running
 
 
 class SubscriptionsResult(Message, frozen=True):
@@ -152,6 +198,7 @@ class SubscriptionsResult(Message, frozen=True):
     is_new: bool = False  # whether the call, or an earlier attempt at it, has changed something
     cursor: int = -1  # of the next page; -1: there is none
     is_audited: bool = False  # whether the leader has stored the call's audit log entry, if it needs one
+    paused: list[SubscriptionInfo] = []  # apart, because an earlier release knows no such state
 
 
 class MigrationStep(Message, frozen=True, tag="migration_step"):
@@ -189,7 +236,16 @@ class EntitlementsResult(Message, frozen=True):
 
 
 PlanCall = PlanCreate | PlanUpdate | PlanPreview | PlanDelete | PlanList
-SubscriptionChange = Subscribe | SubscriptionCancel | SubscriptionWithdraw
+SubscriptionChange = (
+    Subscribe
+    | SubscribeWithTerms
+    | SubscriptionUpdate
+    | SubscriptionCancel
+    | SubscriptionPause
+    | SubscriptionResume
+    | SubscriptionWithdraw
+    | SubscriptionWithdrawKind
+)
 SubscriptionCall = (
     SubscriptionChange | SubscriptionList | SubscriberList | SubscriberCount | MigrationStep | EntitlementList
 )

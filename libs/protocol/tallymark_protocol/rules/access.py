@@ -120,9 +120,14 @@ from tallymark_protocol.messages import (
     Subscribe,
     SubscriberCount,
     SubscriberList,
+    SubscribeWithTerms,
     SubscriptionCancel,
     SubscriptionList,
+    SubscriptionPause,
+    SubscriptionResume,
+    SubscriptionUpdate,
     SubscriptionWithdraw,
+    SubscriptionWithdrawKind,
     TakeRefund,
     TakeWithdraw,
     VoidRequest,
@@ -194,6 +199,11 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     SubscriberList: frozenset({Right.READ}),
     MigrationStep: frozenset({Right.MANAGE}),  # and `credit`, unless it is a preview
     Subscribe: frozenset({Right.CREDIT}),
+    SubscribeWithTerms: frozenset({Right.CREDIT}),
+    SubscriptionUpdate: frozenset({Right.CREDIT}),
+    SubscriptionPause: frozenset({Right.CREDIT}),
+    SubscriptionResume: frozenset({Right.CREDIT}),
+    SubscriptionWithdrawKind: frozenset({Right.CREDIT}),
     SubscriptionCancel: frozenset({Right.CREDIT}),
     SubscriptionWithdraw: frozenset({Right.CREDIT}),
     SubscriptionList: frozenset({Right.READ, Right.CREDIT}),
@@ -287,6 +297,11 @@ _OF_PLANS: Final = (
     PlanList,
     Subscribe,
     SubscriptionCancel,
+    SubscribeWithTerms,
+    SubscriptionUpdate,
+    SubscriptionPause,
+    SubscriptionResume,
+    SubscriptionWithdrawKind,
     SubscriptionWithdraw,
     SubscriptionList,
 )  # they concern all metrics
@@ -629,6 +644,9 @@ def _check_accounts(grants: Grants, call: Call) -> None:
             check_accounts(grants, [one.account_id for one in call.shares])
         case (
             Subscribe()
+            | SubscriptionUpdate()
+            | SubscriptionPause()
+            | SubscriptionResume()
             | SubscriptionCancel()
             | SubscriptionWithdraw()
             | SubscriptionList()

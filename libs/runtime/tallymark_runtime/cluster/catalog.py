@@ -313,6 +313,7 @@ async def register(
             knows_moves=True,
             knows_operations=True,
             knows_version_gaps=True,
+            knows_terms=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

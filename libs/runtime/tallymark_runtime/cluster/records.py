@@ -83,6 +83,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_moves: bool = False  # whether its release stops for a move to more partitions
     knows_operations: bool = False  # whether its release runs operations, and voids events at the leader
     knows_version_gaps: bool = False  # whether its release reads plans whose version numbers have gaps
+    knows_terms: bool = False  # whether its release reads plans with a yearly term
     copies_coordinator: bool = False  # whether it is a store that keeps a copy of the coordinator's records
 
 

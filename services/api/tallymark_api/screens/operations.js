@@ -10,6 +10,9 @@ const COLUMNS = [["when (UTC)", false], ["change", false], ["of", false], ["acco
 const KINDS = { // the kinds whose own names say too little
   subscribe: "subscribed to a plan",
   cancel: "subscription cancelled",
+  change_subscription: "subscription changed",
+  pause: "subscription paused",
+  resume: "subscription resumed",
   withdraw_change: "scheduled change withdrawn",
   migrate: "subscribers migrated",
   plan_create: "plan created",

@@ -9,8 +9,8 @@ from tallymark_protocol.periods.instants import rfc3339
 from tallymark_store.calls.bills.adjustments import last_closed
 from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.records import TimelineChange
+from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.ledger.rules.plan_grants import Plans, features_of
-from tallymark_store.ledger.subscriptions import phases_from
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_ns
 

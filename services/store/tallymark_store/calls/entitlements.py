@@ -70,6 +70,7 @@ from tallymark_store.ledger.cap_changes import cap_change
 from tallymark_store.ledger.cap_states import cap_states, full_caps
 from tallymark_store.ledger.months import billed_months, months_of_account, months_with_usage
 from tallymark_store.ledger.shares import uncovered_shares
+from tallymark_store.ledger.subscription_billings import with_waiting_changes
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
@@ -205,7 +206,8 @@ class EntitlementCalls:
             sealing_ns=sealing_ns,
         )
         if change is not None:
-            self._changes.append(partition, change, entry, now_ns)
+            record = with_waiting_changes(partition.judged.ledger, change, zone, now_ns)
+            self._changes.append(partition, record, entry, now_ns)
             if partition.judged.ledger.features:
                 store.bookkeeper.post(partition)
 

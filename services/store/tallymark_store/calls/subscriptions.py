@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
 from collections import Counter
 from contextlib import nullcontext
 from functools import partial
 from typing import Final
+
+from msgspec.structs import replace
 
 from tallymark_protocol.definitions.plans import PlanRecord, check_fits, group_of
 from tallymark_protocol.errors import (
@@ -29,14 +30,16 @@ from tallymark_protocol.messages import (
     SubscriptionChange,
     SubscriptionInfo,
     SubscriptionList,
+    SubscriptionPause,
+    SubscriptionResume,
     SubscriptionsResult,
+    SubscriptionUpdate,
+    SubscriptionWithdraw,
 )
 from tallymark_protocol.model import Allowance
-from tallymark_protocol.periods.boundaries import DAY_NS, date_of
-from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.backdating import check_backdated
-from tallymark_store.calls.billing_days import checked_billing, zone_of
+from tallymark_store.calls.billing_days import subscription_billing, zone_of
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.corrections.calls import CorrectionCalls
@@ -45,8 +48,9 @@ from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.ledger.billing_changes import next_microsecond
 from tallymark_store.ledger.records import SetBilling, SubscriptionChanges, TimelineChange
+from tallymark_store.ledger.rules.phases import phases_from
+from tallymark_store.ledger.subscription_billings import subscribed
 from tallymark_store.ledger.subscription_changes import Schedule, plans_with
-from tallymark_store.ledger.subscriptions import phases_from
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.subscription_states import (
     default_subscription,
@@ -83,7 +87,7 @@ class SubscriptionCalls:
         """Answer a call. Raises as `EntitlementCalls.answer`."""
         match call := asked.call:
             case SubscriptionList():
-                return SubscriptionsResult(self._listed(partition, call.account_id))
+                return _result(self._listed(partition, call.account_id))
             case SubscriberList():
                 return self._page(partition, call)
             case MigrationStep() if asked.plan is not None:
@@ -111,7 +115,7 @@ class SubscriptionCalls:
             for one in subscriptions_of(partition, account, now_ns)
             if call.plan in {"", one.plan, one.following and one.following.plan}
         ]
-        return SubscriptionsResult(found, cursor=end if end < len(accounts) else -1)
+        return replace(_result(found), cursor=end if end < len(accounts) else -1)
 
     async def _count(self, partition: Partition) -> SubscriberCounts:
         """Count each account once for each plan that it has or will have, under the version that comes first."""
@@ -120,13 +124,14 @@ class SubscriptionCalls:
         for done, account in enumerate(partition.judged.ledger.subscriptions.accounts, 1):
             for timeline in partition.judged.ledger.subscriptions.of(account).values():
                 for plan, version in {
-                    one.plan: one.version for one in reversed(phases_from(timeline, now_ns))
+                    one.plan: one.version
+                    for phase in reversed(phases_from(timeline, now_ns))
+                    for one in phase.subscriptions()
                 }.items():
                     versions = counts.setdefault(plan, {})
                     versions[version] = versions.get(version, 0) + 1
             if not done % _COUNTED_A_TURN:
                 await asyncio.sleep(0)
-        counts.pop("", None)
         return SubscriberCounts(counts)
 
     # ------------------------------------------------------------ changing
@@ -162,7 +167,7 @@ class SubscriptionCalls:
         entry = await self._changes.open(partition, entry)
         await self._prepare(partition, record)
         await self._recounts.catch_up(partition, [(account, place) for place in range(len(ledger.features))])
-        is_dated = isinstance(call, Subscribe | SubscriptionCancel) and isinstance(call.when, int)
+        is_dated = not isinstance(call, SubscriptionWithdraw) and isinstance(call.when, int)
         async with (
             self._corrections.turn(partition) if is_dated else nullcontext()
         ):  # no bill is closed meanwhile
@@ -182,15 +187,16 @@ class SubscriptionCalls:
             if record is None
             else partition.judged.ledger.subscriptions.of(account).get(group_of(record.plan), ())
         )
-        return SubscriptionsResult(
-            self._listed(partition, account),
-            subscription_in(partition, account, timeline, self._now_ns(partition)),
-            is_new,
+        subject = subscription_in(partition, account, timeline, self._now_ns(partition))
+        return replace(
+            _result(self._listed(partition, account)),
+            subject=subject if isinstance(call, Subscribe | SubscriptionUpdate) else None,
+            is_new=is_new,
             is_audited=entry is not None,
         )
 
     async def _overrides(self, partition: Partition, call: SubscriptionChange) -> dict[int, Allowance] | None:
-        if not isinstance(call, Subscribe) or call.overrides is None:
+        if not isinstance(call, Subscribe | SubscriptionUpdate) or call.overrides is None:
             return None
         found = {}
         for code, allowance in call.overrides.items():
@@ -215,71 +221,35 @@ class SubscriptionCalls:
         plans, billing = plans_with(ledger, record), None
         zone = zone_of((call.zone if isinstance(call, Subscribe) else None) or "UTC")
         schedule = Schedule(ledger, call.account_id, plans, next_microsecond(now_ns), zone)
-        if isinstance(call, Subscribe):
-            if record is None:
-                raise InvalidRequestError("the call lacks its plan")
-            change = schedule.subscribe(call, record, overrides)
-            changes = [] if change is None else [change]
-            billing = self._billing(partition, call, change, zone, now_ns)
+        if isinstance(call, SubscriptionWithdraw):
+            changes = schedule.changes(schedule.withdraw(call))
         elif isinstance(call, SubscriptionCancel):
-            changes = schedule.cancel(call.plan, call.when)
+            changes = schedule.changes(schedule.cancel(call, record))
+        elif isinstance(call, SubscriptionPause | SubscriptionResume):
+            changes = schedule.changes(schedule.pause(call, record))
+        elif record is None:
+            raise NotFoundError(f"the plan {call.plan!r} was deleted")
+        elif isinstance(call, SubscriptionUpdate):
+            group = group_of(record.plan)
+            changes = schedule.changes({group: schedule.update(call, group, overrides)})
         else:
-            changes = schedule.withdraw(call.plan)
-        for change in changes:
-            if change.from_ns <= now_ns:
-                check_backdated(partition, change, plans, now_ns)
-        self._write(partition, record, changes, billing, now_ns, entry)
-        return bool(changes)
-
-    def _billing(
-        self,
-        partition: Partition,
-        call: Subscribe,
-        change: TimelineChange | None,
-        zone: ZoneTable,
-        now_ns: int,
-    ) -> SetBilling | None:
-        """Return the billing day that comes with a subscription: the account's first one, or one that begins a new month."""
-        billings = partition.judged.ledger.billings.months_of(call.account_id).billings
-        if billings and call.zone not in {None, billings[-1].zone.name}:
-            raise InvalidRequestError(
-                f"the account's billing months are in {billings[-1].zone.name}: set its billing day to change the time zone"
-            )
-        if change is None or (
-            billings and (call.first_month != "new" or change.from_ns != next_microsecond(now_ns))
-        ):
-            if call.billing_day is not None and (not billings or call.billing_day != billings[-1].day):
-                raise InvalidRequestError(
-                    "billing_day goes with an account's first subscription, or with a change that starts a new month: "
-                    "set the account's billing day instead"
-                )
-            return None
-        if isinstance(call.when, int) and change.from_ns > next_microsecond(now_ns):
-            raise InvalidRequestError(
-                "the account has no billing day, which a subscription in the future can't set: set the billing day first"
-            )
-        zone = billings[-1].zone if billings else zone
-        first_date = dt.date(1970, 1, 1) + dt.timedelta(days=date_of(change.from_ns, zone) // DAY_NS)
-        since_ns = now_ns if billings else change.from_ns if change.from_ns <= now_ns else None
-        sealing_ns = self._store.control_records.sealing_ns(partition)
-        try:
-            return checked_billing(
+            sealing_ns = self._store.control_records.sealing_ns(partition)
+            new_billing = partial(
+                subscription_billing,
                 partition,
                 self._reads,
                 call.account_id,
-                call.billing_day or first_date.day,
-                zone,
-                since_ns=since_ns,
                 now_ns=now_ns,
                 sealing_ns=sealing_ns,
             )
-        except InvalidRequestError as error:
-            if "`since`" not in error.message:
-                raise
-            raise InvalidRequestError(
-                "the account has no billing day, and its billing months can't start at that time, because they would move usage that "
-                "has been counted: let the subscription start now, or set a billing day first"
-            ) from None
+            changes, billing = subscribed(schedule, call, record, overrides, new_billing)
+        for change in changes:
+            if change.from_ns <= now_ns:
+                check_backdated(partition, change, plans, now_ns)
+        self._write(
+            partition, record if isinstance(call, Subscribe) else None, changes, billing, now_ns, entry
+        )
+        return bool(changes)
 
     def _write(
         self,
@@ -325,3 +295,8 @@ class SubscriptionCalls:
         return MigrationResult(
             step.version, dict(at_once), dict(scheduled), cursor if cursor < size else -1, size
         )
+
+
+def _result(found: list[SubscriptionInfo]) -> SubscriptionsResult:
+    paused = [one for one in found if one.state == "paused"]
+    return SubscriptionsResult([one for one in found if one.state != "paused"], paused=paused)

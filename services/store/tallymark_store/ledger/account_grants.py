@@ -13,10 +13,10 @@ from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, r
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.notes import KeptWindow
-from tallymark_store.ledger.records import Carried
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.rules.rollover import Carried
 from tallymark_store.ledger.tables import Row, Rows, number_of
-from tallymark_store.ledger.windows import NOTHING, GrantWindows
+from tallymark_store.ledger.windows import NOTHING, GrantWindows, PlanState
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -97,6 +97,7 @@ class AccountGrants:
         self._windows = GrantWindows(ledger.features[place], self._months)
         self._beginning = ledger.versions.beginnings[place]
         self.sources = [*self._grants(), *self._plan_grants(), self._default()]
+        self._by_offset = {source.offset: source for source in self.sources}
         starts = [source.starts_ns for source in self.sources[:-1]]
         self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
         instants = {self.applies_ns, *starts}
@@ -142,7 +143,7 @@ class AccountGrants:
 
     def _open(self, grants: Rows) -> set[int]:
         """Give the sources the windows that the opening balance has, and those that have kept their ends. Return the opened grants."""
-        by_offset, opened = {source.offset: source for source in self.sources}, set()
+        by_offset, opened = self._by_offset, set()
         first = GrantWindows(self._ledger.versions.allowance_at(self._place, 0), self._months)
         for grant in grants[
             grants["every"] & EVERY_PLAN == 0
@@ -240,8 +241,10 @@ class AccountGrants:
                 made.carried = self._windows.carried_from(
                     plan, Period(last.start_ns, last.end_ns), last.carried, last.used
                 )
-            if period.start_ns < plan.starts_ns:
-                made.used = made.kept = self._replaced_use(plan, period.start_ns)
+            if plan.resumes and period.start_ns <= plan.starts_ns:
+                self._resume(made, plan, period)
+            elif period.start_ns < plan.starts_ns:
+                made.used = made.kept = self._replaced_use(plan, period.start_ns) if plan.may_inherit else 0
             elif rolls_over:
                 period, carried = self._windows.skip_unused(plan, period, made.carried, time_ns)
                 made = Counter(period.start_ns, period.end_ns, carried=carried)
@@ -249,16 +252,38 @@ class AccountGrants:
             if time_ns < made.end_ns:
                 return made
 
+    def _resume(self, first: Counter, plan: PlanGrant, period: Period) -> None:
+        """Give a grant's first window what the grant that it resumes has left. Windows between the two add and age nothing."""
+        unopened = [self._by_offset[plan.resumes]]
+        while (last := unopened[-1]).plan and last.plan.resumes and not last.counters:
+            unopened.append(self._by_offset[last.plan.resumes])
+        for source in reversed(unopened):  # the oldest first, so that no call nests deeply
+            assert source.plan is not None, "a plan grant resumes a plan grant"
+            suspended, window = source.plan, self.counter(source, source.plan.expires_ns - 1)
+        if period.start_ns < suspended.expires_ns:
+            first.used = first.kept = window.used
+            first.beyond, first.carried = window.beyond, window.carried
+        else:
+            ended = Period(window.start_ns, window.end_ns)
+            first.carried = self._windows.carried_from(suspended, ended, window.carried, window.used)
+
+    def plan_state(self, plan: PlanGrant, counter: Counter, time_ns: int) -> PlanState:
+        """Return the state of a plan grant at an instant of one of its windows."""
+        return self._windows.plan_state(plan, counter.carried, time_ns)
+
     def _replaced_use(self, plan: PlanGrant, since_ns: int) -> int:
         """Return what the group's earlier grants and the default allowance have covered in the windows that began from an instant on."""
         replaced = [
             one
             for one in self.sources
-            if one.plan is not None and one.plan.group == plan.group and one.starts_ns < plan.starts_ns
+            if one.plan is not None
+            and one.plan.group == plan.group
+            and one.starts_ns < plan.starts_ns
+            and plan.shares_windows(one.plan)
         ]
         if self._windows.every_of({"every": plan.every}) not in {"day", "month"}:
             replaced = [one for one in replaced if one.every == plan.every]
-        elif replaces_default(plan.every):
+        elif replaces_default(plan.every) and not plan.is_trial and not plan.steps[0][1].anchor_ns:
             replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT]
         return sum(
             one.used - one.kept for source in replaced for one in source.counters if one.start_ns >= since_ns

@@ -12,7 +12,9 @@ from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.plan_rows import PlanRows
+from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.versions import Charge
+from tallymark_store.ledger.windows import Inherited
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -107,10 +109,11 @@ def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
     grant = ledger.tables.grant(row)
     account, place = int(grant["account"]), int(grant["feature"])
 
-    def kept(_: int) -> int:  # a record's meaning mustn't depend on the replay, so the leader recounts
-        if ledger.has_usage(account, place):
+    def kept(plan: PlanGrant) -> Inherited:
+        # A record's meaning mustn't depend on the replay, so the leader recounts.
+        if ledger.may_inherit(account, place, plan):
             ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
-        return 0
+        return Inherited()
 
     windows = ledger.windows(account, place, kept)
     renewed = windows.renewed if ledger.features[place].books is None else windows.latest

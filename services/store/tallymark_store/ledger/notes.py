@@ -11,7 +11,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
-from tallymark_store.ledger.records import Carried
+from tallymark_store.ledger.rules.rollover import Carried
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -163,6 +163,10 @@ class Outlines:
         else:  # the rows lack only the instants of the plans' steps, and of new amounts
             instants = [0, *(step[0] for plan in plans for step in plan.steps[1:])]
             terms = list(map(_instant, [*instants, *(one.until_ns for one in former)]))
+        if any(plan.has_own_windows for plan in plans):
+            windows, rows = ledger.windows(account, place), list(ledger.tables.chain(account, place))
+            until_ns = int(grants["window_start"][rows].max()) + 1  # the core has renewed the rows
+            terms += [_instant(one) for plan in plans for one in windows.own_resets(plan, until_ns)]
         if first >= len(self._outlines):
             self._outlines = _with_room(self._outlines, first + 1)
             ledger.tables.use(outlines=self._outlines, outline_count=len(self._outlines))

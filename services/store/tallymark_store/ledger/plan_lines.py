@@ -10,14 +10,8 @@ from tallymark_protocol.definitions.features import DefaultPlan
 from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.records import Phase
+from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
 from tallymark_store.ledger.state import Ledger
-from tallymark_store.ledger.subscriptions import (
-    Timeline,
-    Timelines,
-    phases_before,
-    phases_from,
-)
 
 
 def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:

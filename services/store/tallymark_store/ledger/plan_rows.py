@@ -18,7 +18,12 @@ from tallymark_store.ledger.windows import GrantWindows, PlanState, Window, Wind
 
 def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
     """Return whether two lists of grants differ at most in their steps."""
-    return [one[:-1] for one in before] == [one[:-1] for one in after]
+    return [one._replace(steps=[]) for one in before] == [one._replace(steps=[]) for one in after]
+
+
+def _row_of(grant: PlanGrant) -> tuple[object, ...]:
+    """Return what a grant's row can't change without a new first window."""
+    return *grant[:4], tuple(grant.cycles), grant.fixed_term, grant.resumes
 
 
 class PlanRows:
@@ -54,13 +59,13 @@ class PlanRows:
         tables = self._tables
         chain, keys = list(tables.chain(self._account, self._place)), tables.grants["offset"]
         rows = {keys.item(row): row for row in chain}
-        kept = {one[:4] for one in before} & {one[:4] for one in after}
+        kept = {*map(_row_of, before)} & {*map(_row_of, after)}
         for grant in before:
-            if grant[:4] not in kept:
+            if _row_of(grant) not in kept:
                 row = tables.keep_grant(self._offset, rows[grant.key])
                 row["offset"], row["starts_ns"], row["expires_ns"] = UNUSED, TIME_END_NS, TIME_END_NS
         for grant in after:
-            if grant[:4] not in kept:
+            if _row_of(grant) not in kept:
                 self._add(grant, windows)
             elif grant.expires_ns >= from_ns:
                 row = tables.keep_grant(self._offset, rows[grant.key])

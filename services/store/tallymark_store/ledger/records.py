@@ -9,9 +9,12 @@ import msgspec
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import PlanLine
-from tallymark_protocol.model import Allowance, Cap
+from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_store.ledger.rules.facts import Fact
+from tallymark_store.ledger.rules.phases import Phase, Word
+from tallymark_store.ledger.rules.rollover import Carried
 
 
 class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fields=True, omit_defaults=True):
@@ -39,29 +42,23 @@ class DropPostings(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_field
 
 
 _Wide = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number of 128 bits
-_Word = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
-
-
-Carried = tuple[
-    tuple[int, _Word], ...
-]  # rolled-over amounts, each after the months that it has left; ascending
 
 
 class PlanUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a plan's grant has in its current window besides its amount. The fields are those of `windows.PlanState`."""
 
     carried: Carried
-    overage_max: _Word
-    changed_ns: _Word
-    turns_ns: _Word
+    overage_max: Word
+    changed_ns: Word
+    turns_ns: Word
 
 
 class WindowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A grant in one window."""
 
-    start_ns: _Word
-    end_ns: _Word
-    amount: _Word
+    start_ns: Word
+    end_ns: Word
+    amount: Word
     used: _Wide
     beyond: _Wide
 
@@ -79,9 +76,9 @@ class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A usage row. The other fields are those of the core's `tm_usage`."""
 
     position: Annotated[int, msgspec.Meta(ge=0)]  # in the chain
-    start_ns: _Word
-    end_ns: _Word
-    last_ns: _Word
+    start_ns: Word
+    end_ns: Word
+    last_ns: Word
     source: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
     cost: _Wide
     over: _Wide
@@ -91,11 +88,11 @@ class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An account's month."""
 
-    start_ns: _Word
-    end_ns: _Word
+    start_ns: Word
+    end_ns: Word
     included: _Wide
     over: _Wide
-    hard: _Word
+    hard: Word
     keeps_former: bool  # a grace time has closed the month, so its figures until now get a note
 
 
@@ -107,10 +104,10 @@ class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
     row_count: int  # of the chain, to whose front the rows are added that it lacks
     rows: list[RowUse]
     months: list[MonthUse]
-    postings: list[tuple[_Word, _Word]]  # changes of the overage: event time and value
-    measured_ns: _Word  # as in the core's `tm_history`
+    postings: list[tuple[Word, Word]]  # changes of the overage: event time and value
+    measured_ns: Word  # as in the core's `tm_history`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
-    withheld: list[tuple[_Word, _Word]] = []  # changes of the withheld overage, as in `postings`
+    withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, as in `postings`
 
 
 class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=True):
@@ -121,38 +118,21 @@ class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=
     sealed_ns: int = 0  # a grace time has closed the months that end before this instant
 
 
-class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An account's subscription in one group of plans, from an instant until the next phase."""
-
-    number: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]  # no other phase of the account has it
-    start_ns: _Word
-    plan: str = ""  # "": the account has no plan of the group
-    version: int = 0
-    quantity: Annotated[int, msgspec.Meta(ge=1)] = 1
-    overrides: dict[int, Allowance] = {}  # by the uid of a feature
-    trial_ends_ns: _Word = 0  # 0: it is no trial
-    continues: bool = False  # whether the plan stays after the trial
-    source: str = ""
-    prorated: dict[
-        int, _Word
-    ] = {}  # by the uid of a feature, the amount of the month in which the phase starts
-    is_migration: bool = False  # other changes leave its version scheduled
-
-
 class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Replaces the phases that start at an instant or later."""
+    """Replaces the phases that start at an instant or later, and adds the facts from which the new ones follow."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     group: str
-    from_ns: _Word
+    from_ns: Word
     phases: list[Phase]
+    facts: list[Fact] = []
 
 
 class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):
     """The plan lines of a closed bill that doesn't store them, before a change reaches the bill."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
-    end_ns: _Word
+    end_ns: Word
     lines: list[PlanLine]
 
 
@@ -171,7 +151,7 @@ class OwnCap(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A cap of one account."""
 
     cap: Cap
-    expires_ns: _Word  # 0: never
+    expires_ns: Word  # 0: never
     by_customer: bool
 
 

@@ -33,7 +33,7 @@ from tallymark_store.ledger.records import (
 from tallymark_store.ledger.tables import number_of
 from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
 from tallymark_store.ledger.versions import BEFORE_BOOKS, OWN, UNMEASURED
-from tallymark_store.ledger.windows import NOTHING, plan_state
+from tallymark_store.ledger.windows import NOTHING, Inherited
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -100,9 +100,9 @@ def _work_of(row_count: int, source_count: int) -> int:
     return (1 + row_count) * (1 + source_count // 8)
 
 
-def kept_usage(ledger: Ledger, account: int, place: int, key: int) -> int:
-    """Return the usage with which the first window of a plan grant begins. The grant has started."""
-    return _Replayer(ledger, account, place, gives_up=True).kept_usage(key)
+def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherited:
+    """Return what the first window of a plan grant begins with."""
+    return _Replayer(ledger, account, place, gives_up=True).inherited_by(key)
 
 
 def uses_of(ledger: Ledger, account: int, place: int) -> list[Use]:
@@ -158,11 +158,13 @@ class _Replayer:
         terms = sum(len(source.terms) for source in sources)
         return Replay(recount, unmeasured, _work_of(len(self._stored), len(sources)) + windows + terms)
 
-    def kept_usage(self, key: int) -> int:
-        """Replay the rows, and return `Counter.kept` of a plan grant's first window."""
-        self._replay(())
+    def inherited_by(self, key: int) -> Inherited:
+        """Replay the rows before a plan grant, and return what its first window begins with."""
         source = next(one for one in self._terms.sources if one.offset == key)
-        return self._terms.counter(source, source.starts_ns).kept
+        self._stored = [row for row in self._stored if row.start_ns < source.starts_ns]
+        self._replay(())
+        first = self._terms.counter(source, source.starts_ns)
+        return Inherited(first.kept, first.beyond, first.carried)
 
     def uses(self) -> list[Use]:
         """Replay the rows, and return what each interval has drawn."""
@@ -288,7 +290,7 @@ class _Replayer:
             source.offset,
             _window_use(source, present, now_ns if source.plan is None else time_ns),
             None if past is None else _window_use(source, past, now_ns),
-            None if source.plan is None else PlanUse(*plan_state(source.plan, present.carried, time_ns)),
+            None if source.plan is None else PlanUse(*terms.plan_state(source.plan, present, time_ns)),
         )
 
     def _has_default_row(self) -> bool:

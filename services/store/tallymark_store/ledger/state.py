@@ -39,14 +39,14 @@ from tallymark_store.ledger.records import (
     SetCaps,
     SubscriptionChanges,
 )
-from tallymark_store.ledger.replay import kept_usage
+from tallymark_store.ledger.replay import inherited_by
 from tallymark_store.ledger.reservations import Reservations
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
 from tallymark_store.ledger.subscriptions import Subscriptions
 from tallymark_store.ledger.tables import HARD, Rows, Tables, number_of
 from tallymark_store.ledger.usage_rows import take_recount, usage_rows
 from tallymark_store.ledger.versions import OWN, Beginning, UsageSlot, Versions
-from tallymark_store.ledger.windows import AccountPlans, GrantWindows
+from tallymark_store.ledger.windows import AccountPlans, GrantWindows, Inherited
 
 
 class Ledger:
@@ -355,19 +355,29 @@ class Ledger:
             return renewal_of(self.balances(account, place, now_ns), now_ns)
         return TIME_END_NS
 
-    def windows(self, account: int, place: int, kept: Callable[[int], int] | None = None) -> GrantWindows:
+    def windows(
+        self, account: int, place: int, kept: Callable[[PlanGrant], Inherited] | None = None
+    ) -> GrantWindows:
         """Return the windows of an account's grants of a feature. `kept` replaces that of `AccountPlans`."""
         plans = None
         if self.subscriptions.of(account):
             plans = AccountPlans(
                 lambda key: self.plan_grants(account, place)[key],
                 partial(self.notes.carried, account, place),
-                kept
-                or (
-                    lambda key: kept_usage(self, account, place, key) if self.has_usage(account, place) else 0
-                ),
+                kept or partial(self._inherited_by, account, place),
             )
         return GrantWindows(self.features[place], self.billings.months_of(account), plans)
+
+    def _inherited_by(self, account: int, place: int, plan: PlanGrant) -> Inherited:
+        return (
+            inherited_by(self, account, place, plan.key)
+            if self.may_inherit(account, place, plan)
+            else Inherited()
+        )
+
+    def may_inherit(self, account: int, place: int, plan: PlanGrant) -> bool:
+        """Return whether it takes a replay to know what the first window of a plan grant begins with."""
+        return self.has_usage(account, place) or (plan.resumes_rollover and place in self.versions.beginnings)
 
     def has_usage(self, account: int, place: int) -> bool:
         """Return whether a recount of an account, which has some row of the feature, may find usage."""

@@ -1,39 +1,74 @@
-"""Decides how a call changes the timelines of an account's subscriptions (ADR 37). Pure."""
+"""Resolves a call about a subscription into facts, and derives what they change of its timeline (ADR 47). Pure."""
 
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Iterable
-from functools import partial
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, get_args
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.definitions.plans import PlanRecord, group_of
-from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import MigrationStep, Subscribe, When
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import (
+    ChangeKind,
+    MigrationStep,
+    Subscribe,
+    SubscriptionCancel,
+    SubscriptionPause,
+    SubscriptionResume,
+    SubscriptionUpdate,
+    SubscriptionWithdraw,
+    When,
+)
 from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.account_months import AccountMonths
-from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.records import Phase, TimelineChange
-from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
-from tallymark_store.ledger.subscriptions import (
+from tallymark_store.ledger.earlier_timelines import as_earlier, facts_of
+from tallymark_store.ledger.records import TimelineChange
+from tallymark_store.ledger.rules.downgrades import is_downgrade
+from tallymark_store.ledger.rules.facts import (
+    Anchoring,
+    Cancellation,
+    ContractEnd,
+    Due,
+    Fact,
+    Kind,
+    Migration,
+    Overrides,
+    Pause,
+    Quantity,
+    Resumption,
+    Start,
+    Withdrawal,
+)
+from tallymark_store.ledger.rules.phases import (
+    NO_PLAN,
+    Phase,
     Timeline,
     phase_at,
-    phases_before,
     phases_from,
-    version_of,
+    settings_of,
+    started_ns,
 )
+from tallymark_store.ledger.rules.plan_grants import Included, Plans
+from tallymark_store.ledger.rules.terms import Calendar, term_end
+from tallymark_store.ledger.rules.timelines import Context, Derivation
+from tallymark_store.ledger.subscriptions import version_of
 from tallymark_store.ledger.windows import NOTHING, DefaultAllowance
 
-_ENDLESS: Final = float("inf")
-_NO_PLAN: Final = Phase(0, 0)
-_PER_CENTURY: Final = {"day": 36_525, "month": 1_200, "year": 100, None: 1}
+ALL_GROUPS: Final = "*"  # keeps the dated facts about all plans, for the groups that the account gets later
+_CHANGES: Final[tuple[Kind, ...]] = get_args(ChangeKind)
+_WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGES if kind != "end")
+_FACTS_A_CHANGE: Final = 5  # that one call makes at most
+
+NewFacts = dict[str, list[Fact]]  # by group
+_Head = tuple[int, int, Due, str]  # the fields that all facts have
 
 
 def plans_with(ledger: Ledger, record: PlanRecord | None) -> Plans:
@@ -45,7 +80,7 @@ def plans_with(ledger: Ledger, record: PlanRecord | None) -> Plans:
 
 
 class Schedule:
-    """The subscriptions of one account. Its methods return changes, and raise InvalidRequestError.
+    """The subscriptions of one account. Its methods raise InvalidRequestError.
 
     Args:
         ledger: as of the log's end.
@@ -53,309 +88,336 @@ class Schedule:
         plans: all that the account has or gets.
         now_ns: the append time of the record that will have the changes. No stored event is as late.
         zone: whose calendar months an account without a billing day has.
+
+    Attributes:
+        has_terms: whether the log's rules know facts. If not, a change has only a timeline of rules 12.
+        calendar: of the account.
     """
 
     def __init__(
         self, ledger: Ledger, account: int, plans: Plans, now_ns: int, zone: ZoneTable = UTC
     ) -> None:
-        self._ledger, self._account, self._plans, self._now_ns, self._zone = (
-            ledger,
-            account,
-            plans,
-            now_ns,
-            zone,
-        )
+        self.has_terms = ledger.terms_ns != NEVER
+        self._ledger, self._account, self._plans, self.now_ns = ledger, account, plans, now_ns
+        self.calendar = Calendar(ledger.billings.months_of(account), zone)
         self._timelines = ledger.subscriptions.of(account)
-        self._months: AccountMonths | None = None
 
-    def _month_at(self, time_ns: int) -> Period:
-        self._months = self._months or self._ledger.billings.months_of(self._account)
-        return self._months.month_at(time_ns, partial(month_of, zone=self._zone))
-
-    def _instant(self, when: When, *, waits: bool) -> int:
-        if isinstance(when, int):
-            return when
-        return (
-            self._month_at(self._now_ns).end_ns
-            if when == "month_end" or (when is None and waits)
-            else self._now_ns
-        )
-
-    # ------------------------------------------------------------ calls
+    # ------------------------------------------------------------ from a call to facts
 
     def subscribe(
         self, call: Subscribe, record: PlanRecord, overrides: dict[int, Allowance] | None
-    ) -> TimelineChange | None:
-        """Put the account on a plan. `overrides` are those of the call, by uid."""
+    ) -> list[Fact]:
+        """Return the facts that put the account on a plan. `overrides` are those of the call, by uid."""
         group = group_of(record.plan)
-        timeline = self._timelines.get(group, ())
-        current = phase_at(timeline, self._now_ns) or _NO_PLAN
-        kept = current if current.plan == call.plan else Phase(0, 0, call.plan, record.plan.version)
-        wanted = Phase(
-            0,
-            0,
-            call.plan,
-            call.version or kept.version,
-            call.quantity or current.quantity,
-            kept.overrides if overrides is None else overrides,
-            source=kept.source if call.source is None else call.source,
+        current = self._current(group)
+        same = self._subscription_to(call.plan, group) or Phase(0, 0, call.plan, record.plan.version)
+        wanted = replace(
+            same,
+            version=call.version or same.version,
+            quantity=call.quantity or (same if same.start_ns else current).quantity,
+            overrides=same.overrides if overrides is None else overrides,
         )
         has_trial = call.trial_days is not None or call.trial_ends_ns is not None
         may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
-        start_ns = self._instant(call.when, waits=may_wait and self._is_downgrade(current, wanted))
-        phases = [replace(wanted, start_ns=start_ns)]
+        due = self._due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
+        head = self._head(group, due, call.plan)
+        start = Start(
+            *head,
+            wanted.version,
+            call.version is None,
+            call.source,
+            call.first_month,
+            call.anchor_ns or 0,
+            call.anchor_ns is not None and call.zone == UTC.name,
+            call.term,
+            continues=call.after_trial == "continue",
+            shares_allowance=not self.has_terms,
+        )
+        if start.anchor_ns or call.term or self._plans[call.plan, wanted.version].record.plan.term != "month":
+            self.check_has_terms()
+        start_ns = self.instant_of(group, due) if has_trial or call.ends_ns is not None else 0
         if has_trial:
-            phases = self._with_trial(call, timeline, phases[0])
+            start = replace(start, trial_ends_ns=self._trial_end(call, group, start_ns))
+        # What is scheduled for the paid plan goes on beneath a trial that doesn't replace it.
+        named = call.plan if start.trial_ends_ns and not start.continues else ""
+        kinds: tuple[Kind, ...] = _CHANGES if call.version is None else (*_CHANGES, "migration")
+        facts = [Withdrawal(*head[:3], named, kinds), start, *_options(head, call.quantity, overrides)]
         if call.ends_ns is not None:
             if call.ends_ns <= start_ns:
                 raise InvalidRequestError(f"the subscription must end after its start, {rfc3339(start_ns)}")
-            phases = [*phases_before(phases, call.ends_ns), Phase(0, call.ends_ns)]
-        new = [*phases_before(timeline, start_ns), *phases]
-        if call.version is None:
-            new = self._with_migrations(timeline, new)
-        # An account without a billing day begins its first month with the subscription.
-        prorates = call.first_month == "prorated" and bool(self._ledger.billings.rows_of(self._account))
-        return self._change(
-            group, new, prorated_ns=start_ns if prorates else -1, restarts=call.first_month == "new"
-        )
+            facts.append(ContractEnd(*head[:2], call.ends_ns, call.plan))
+        return facts
 
-    def _with_trial(self, call: Subscribe, timeline: Timeline, paid: Phase) -> list[Phase]:
-        """Return a trial that starts with a phase, and what follows the trial."""
-        current, continues = phase_at(timeline, paid.start_ns) or _NO_PLAN, call.after_trial == "continue"
-        is_same = current.plan == paid.plan
+    def _trial_end(self, call: Subscribe, group: str, start_ns: int) -> int:
+        """Return when the trial of a call ends; 0 if it is over, and the plan continues."""
+        timeline = self._timelines.get(group, ())
+        current, continues = phase_at(timeline, start_ns) or NO_PLAN, call.after_trial == "continue"
+        is_same = current.plan == call.plan
         if is_same and not current.trial_ends_ns and not continues:
             raise InvalidRequestError(
-                f"the account is already on {paid.plan!r}, and would lose it at the end of a trial: cancel it first"
+                f"the account is already on {call.plan!r}, and would lose it at the end of a trial: cancel it first"
             )
-        began_ns = started_ns(timeline, current) if is_same else paid.start_ns
+        began_ns = started_ns(timeline, current) if is_same else start_ns
         ends_ns = (
             began_ns + (call.trial_days or 0) * DAY_NS if call.trial_ends_ns is None else call.trial_ends_ns
         )
-        if ends_ns <= paid.start_ns and continues:
-            return [paid]
-        if not paid.start_ns < ends_ns < TIME_END_NS:
-            raise InvalidRequestError(f"the trial must end after {rfc3339(paid.start_ns)}")
-        trial = replace(paid, trial_ends_ns=ends_ns, continues=continues)
-        return [trial, *_after_trial(timeline, trial)]
+        if ends_ns <= start_ns and continues:
+            return 0
+        if not start_ns < ends_ns < TIME_END_NS:
+            raise InvalidRequestError(f"the trial must end after {rfc3339(start_ns)}")
+        return ends_ns
 
-    def cancel(self, plan: str, when: When) -> list[TimelineChange]:
-        """End the subscription to a plan, or all subscriptions. A trial runs to its own end, rather than the month's."""
-        found = []
-        for group, timeline in self._with_plan(plan, when if isinstance(when, int) else self._now_ns):
-            current = phase_at(timeline, self._now_ns) or _NO_PLAN
-            end_ns = (when is None and current.trial_ends_ns) or self._instant(when, waits=True)
-            if not isinstance(when, int) and current.plan != (plan or current.plan or None):
-                new = phases_before(timeline, self._now_ns)  # the plan is only scheduled
-            elif plan and current.trial_ends_ns and current.plan == plan:
-                ended = replace(current, trial_ends_ns=end_ns, continues=False)
-                new = [*phases_before(timeline, end_ns), *_after_trial(timeline, ended)]
-            else:
-                if (
-                    when is None and current.trial_ends_ns and not current.continues
-                ):  # the former plan has its month
-                    end_ns = max(end_ns, self._instant(when, waits=True))
-                new = [*phases_before(timeline, end_ns), Phase(0, end_ns)]
-            found.append(self._change(group, new))
-        return [change for change in found if change is not None]
+    def update(
+        self, call: SubscriptionUpdate, group: str, overrides: dict[int, Allowance] | None
+    ) -> list[Fact]:
+        """Return the facts that change the quantity or the overrides of a subscription, and nothing else."""
+        current, when = self._subscription_to(call.plan, group), call.when
+        if current is None and not isinstance(when, int):
+            scheduled = (one for one in self._from_now(group) if one.plan == call.plan)
+            if (current := next(scheduled, None)) is None:
+                raise InvalidRequestError(
+                    f"the account has no subscription to {call.plan!r}: subscribe it first"
+                )
+            when = current.start_ns
+        waits = False
+        if current is not None and call.first_month == "whole" and not current.trial_ends_ns:
+            wanted = replace(
+                current,
+                quantity=call.quantity or current.quantity,
+                overrides=current.overrides if overrides is None else overrides,
+            )
+            waits = self._is_downgrade(current, wanted)
+        head = self._head(group, self._due(when, waits=waits), call.plan)
+        facts = _options(head, call.quantity, overrides, prorates=call.first_month == "prorated")
+        kinds = tuple(fact.kind for fact in facts if fact.kind is not None)
+        return [Withdrawal(*head[:3], "", kinds, only_waiting=True), *facts]
 
-    def withdraw(self, plan: str) -> list[TimelineChange]:
-        """Withdraw what is scheduled for a plan's group, or for all groups. Trials still end, and migrations still happen."""
-        found = []
-        for group, timeline in self._with_plan(plan, self._now_ns):
-            new = list(phases_before(timeline, self._now_ns))
-            if new and new[-1].trial_ends_ns:
-                new += _after_trial(timeline, new[-1])
-            found.append(self._change(group, self._with_migrations(timeline, new)))
-        return [change for change in found if change is not None]
+    def cancel(self, call: SubscriptionCancel, record: PlanRecord | None) -> NewFacts:
+        """Return the facts that end the subscription to a plan, or all subscriptions."""
+        found: NewFacts = {}
+        for group in self._groups(call.plan, record, is_dated=isinstance(call.when, int)):
+            if isinstance(call.when, int) or self._subscription_to(call.plan, group):
+                found[group] = [Cancellation(*self._head(group, self._due(call.when, waits=True), call.plan))]
+            else:  # the plan is only scheduled
+                found[group] = [Withdrawal(*self._head(group, self.now_ns, call.plan), _CHANGES)]
+        return found
+
+    def withdraw(self, call: SubscriptionWithdraw) -> NewFacts:
+        """Return the facts that withdraw what is scheduled in a plan's group, or in all groups."""
+        kinds = _WITHDRAWN_BY_DEFAULT if call.kind is None else (call.kind,)
+        return {
+            group: [Withdrawal(*self._head(group, self.now_ns, ""), kinds)]
+            for group in self._groups(call.plan, None, is_dated=False)
+        }
+
+    def pause(self, call: SubscriptionPause | SubscriptionResume, record: PlanRecord | None) -> NewFacts:
+        """Return the facts that pause or resume the subscription to a plan, or all subscriptions."""
+        self.check_has_terms()
+        kind, due = (
+            Pause if isinstance(call, SubscriptionPause) else Resumption,
+            self._due(call.when, waits=False),
+        )
+        groups = self._groups(call.plan, record, is_dated=isinstance(call.when, int))
+        if not groups:
+            raise InvalidRequestError(
+                f"the account has no subscription{f' to {call.plan!r}' if call.plan else ''}: subscribe it first"
+            )
+        return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
 
     def migrate(self, step: MigrationStep, group: str) -> tuple[int, TimelineChange] | None:
         """Move the account to a version of its plan. Also return the former version."""
-        timeline = self._timelines.get(group, ())
-        due = [one for one in phases_from(timeline, self._now_ns) if _is_migrated(one, step)]
-        if not due:
+        migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
+        covered = (one for one in self._from_now(group) if migration.covers(one.plan, one.version))
+        if (first := next(covered, None)) is None:
             return None
-        waits = step.when is None and self._is_downgrade(due[0], replace(due[0], version=step.version))
-        change = self._change(group, _migrated(timeline, step, self._instant(step.when, waits=waits)))
-        return None if change is None else (due[0].version, change)
+        if self._plans[step.plan, step.version].record.plan.term != "month":
+            self.check_has_terms()
+        waits = step.when is None and self._is_downgrade(first, replace(first, version=step.version))
+        head = self._head(group, self._due(step.when, waits=waits), step.plan)
+        changes = self.changes({group: [Migration(*head, step.version, step.from_version)]})
+        return (first.version, changes[0]) if changes and changes[0].from_ns < TIME_END_NS else None
 
-    def _with_plan(self, plan: str, time_ns: int) -> Iterable[tuple[str, Timeline]]:
-        """Return the timelines that have a plan from an instant on; all of them for no plan."""
-        return [
-            (group, timeline)
+    def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
+        """Return the facts by which the subscriptions of all groups but one keep their months from an instant on."""
+        return {
+            group: [Anchoring(*self._head(group, time_ns, ""), anchor_ns)]
             for group, timeline in self._timelines.items()
-            if not plan or any(one.plan == plan for one in phases_from(timeline, min(time_ns, self._now_ns)))
+            if group != but
+            and any(not one.anchor_ns for one in (phase_at(timeline, time_ns) or NO_PLAN).subscriptions())
+        }
+
+    def is_anchored(self, group: str) -> bool:
+        """Return whether the account's subscription in a group has an anchor."""
+        return bool(self._current(group).anchor_ns)
+
+    def has_other_product(self, group: str) -> bool:
+        """Return whether the account has or will have a base plan in another group."""
+        return any(
+            self._plans[one.plan, one.version].record.plan.kind == "base"
+            for other in self._timelines
+            if other != group
+            for one in self._from_now(other)
+        )
+
+    def instant_of(self, group: str, due: Due) -> int:
+        """Return when a fact would take effect that is announced now."""
+        if isinstance(due, int):
+            return due
+        timeline = self._timelines.get(group, ())
+        return term_end(timeline, self.calendar, self.now_ns, of_month=due == "month_end")
+
+    def _due(self, when: When, *, waits: bool) -> Due:
+        if when is None:
+            return "term_end" if waits else self.now_ns
+        return self.now_ns if when == "now" else when
+
+    def _head(self, group: str, due: Due, plan: str) -> _Head:
+        facts = self._ledger.subscriptions.facts_of(self._account, group)
+        call = facts[-1].call + 1 if facts else len(self._timelines.get(group, ())) + 1
+        return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
+
+    def _groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
+        """Return the groups that a call concerns. A dated call may concern a subscription that has yet to arrive."""
+        if is_dated and self.has_terms and (record is not None or not plan):
+            return list(
+                dict.fromkeys([*self._timelines, ALL_GROUPS]) if record is None else [group_of(record.plan)]
+            )
+        return [
+            group
+            for group, timeline in self._timelines.items()
+            if any(plan in {"", one.plan} for one in (timeline if is_dated else self._from_now(group)))
         ]
 
-    def _with_migrations(self, old: Timeline, new: list[Phase]) -> list[Phase]:
-        """Return a timeline with the migrations that are scheduled in the one that it replaces."""
-        for phase in old:
-            if phase.is_migration and phase.start_ns > self._now_ns:
-                new = _migrated(new, MigrationStep(0, phase.plan, phase.version), phase.start_ns)
-        return new
+    def _from_now(self, group: str) -> list[Phase]:
+        """Return the subscriptions that a group has or will have, the suspended ones too."""
+        phases = phases_from(self._timelines.get(group, ()), self.now_ns)
+        return [one for phase in phases for one in phase.subscriptions()]
+
+    def _subscriptions(self, group: str) -> list[Phase]:
+        return (phase_at(self._timelines.get(group, ()), self.now_ns) or NO_PLAN).subscriptions()
+
+    def _current(self, group: str) -> Phase:
+        return next(iter(self._subscriptions(group)), NO_PLAN)
+
+    def _subscription_to(self, plan: str, group: str) -> Phase | None:
+        return next((one for one in self._subscriptions(group) if plan in {"", one.plan}), None)
 
     def _is_downgrade(self, current: Phase, wanted: Phase) -> bool:
-        """Return whether a change takes something away, and raises nothing that the account has already."""
-        if current.plan == wanted.plan and current.quantity != wanted.quantity:
-            return wanted.quantity < current.quantity
-        loses = False
-        for uid in features_of(current, self._plans):
-            had, gets = (included_by(phase, self._plans, uid) for phase in (current, wanted))
-            sizes = [(_size_of(had), _size_of(gets)), *self._cap_sizes(current, wanted, uid)]
-            if any(after > before for before, after in sizes):
-                return False
-            loses |= any(after < before for before, after in sizes)
-        return loses
+        return is_downgrade(current, wanted, self._plans)
 
-    def _cap_sizes(
-        self, current: Phase, wanted: Phase, uid: int
-    ) -> list[tuple[tuple[float, float], tuple[float, float]]]:
-        """Return the amounts of the caps that two phases have under the same code, as `_size_of` does."""
-        allowances = (
-            one.overrides.get(uid) or self._plans[one.plan, one.version].allowances.get(uid)
-            for one in (current, wanted)
-        )
-        had, gets = ({cap.code: cap for cap in one.caps} if one else {} for one in allowances)
-        amounts = [
-            (had[code].amount, gets[code].amount)
-            for code in had
-            if code in gets and had[code].every == gets[code].every
-        ]
-        return [
-            ((_ENDLESS if before is None else before, 0), (_ENDLESS if after is None else after, 0))
-            for before, after in amounts
-        ]
-
-    # ------------------------------------------------------------ from a timeline to a change
-
-    def _change(
-        self, group: str, wanted: Timeline, *, prorated_ns: int = -1, restarts: bool = False
-    ) -> TimelineChange | None:
-        """Return the change that gives a group a timeline; None if the group has it already."""
-        old, new = self._timelines.get(group, ()), list[Phase]()
-        for phase in wanted:
-            if _terms_of(phase) != _terms_of(new[-1] if new else _NO_PLAN):
-                new.append(phase)
-        same = 0
-        while same < min(len(old), len(new)) and _is_same(old[same], new[same]):
-            same += 1
-        if same == len(old) == len(new):
-            return None
-        from_ns = min(phases[same].start_ns for phases in (old, new) if same < len(phases))
-        if from_ns < (latest := phase_at(old, self._now_ns) or _NO_PLAN).start_ns:
-            raise InvalidRequestError(
-                f"the subscription was last changed on {rfc3339(latest.start_ns)}: a change can't take effect earlier"
+    def check_has_terms(self) -> None:
+        """Raise UnavailableError unless the log's rules know facts."""
+        if not self.has_terms:
+            raise UnavailableError(
+                "a store in the cluster doesn't support anchors, yearly terms and pauses yet: finish the upgrade"
             )
-        if len(new) > max(len(old), limits.SUBSCRIPTION_CHANGES_MAX) and new[same].plan:
-            raise InvalidRequestError(
-                f"a subscription has at most {limits.SUBSCRIPTION_CHANGES_MAX:,} changes"
-            )
-        if group not in self._timelines and len(self._timelines) >= limits.SUBSCRIPTIONS_MAX:
+
+    # ------------------------------------------------------------ from facts to changes
+
+    def changes(self, new: NewFacts, months: AccountMonths | None = None) -> list[TimelineChange]:
+        """Return the changes for the facts of one call. `months` are the account's, if the call changes its billing day."""
+        calendar = self.calendar if months is None else self.calendar._replace(months=months)
+        number, found = self._ledger.subscriptions.next_number(self._account), []
+        for group, facts in new.items():
+            if (change := self._change(group, facts, calendar, number)) is not None:
+                number += len(change.phases)
+                found.append(change)
+        if len({*self._timelines, *(one.group for one in found)} - {ALL_GROUPS}) > limits.SUBSCRIPTIONS_MAX:
             raise InvalidRequestError(
                 f"an account subscribes in at most {limits.SUBSCRIPTIONS_MAX} groups of plans"
             )
-        previous, phases = old[same - 1] if same else _NO_PLAN, []
-        for number, phase in enumerate(new[same:], self._ledger.subscriptions.next_number(self._account)):
-            prorates = phase.start_ns == prorated_ns
-            prorated = (
-                self._prorated(previous, phase, prorates=prorates)
-                if prorates or (previous.prorated and not restarts)
-                else {}
-            )
-            previous = replace(phase, number=number, prorated=prorated)
-            phases.append(previous)
-        return TimelineChange(self._account, group, from_ns, phases)
-
-    def _prorated(self, previous: Phase, phase: Phase, *, prorates: bool) -> dict[int, int]:
-        """Return by feature the amounts for the month in which a phase starts. An unchanged allowance keeps its proration."""
-        month, found = self._month_at(phase.start_ns), {}
-        for uid in sorted(features_of(phase, self._plans)):
-            had, gets = (included_by(one, self._plans, uid) for one in (previous, phase))
-            assert gets is not None, "the phase has the feature"
-            if gets.every != "month" or gets.amount == UNLIMITED:
-                continue
-            had = had or self._default_of(phase, uid)
-            former = had.amount if had is not None and had.every == "month" and had.amount != UNLIMITED else 0
-            base = had.prorated if had is not None and previous.start_ns >= month.start_ns else None
-            if prorates:
-                more = (
-                    (gets.amount - former)
-                    * (month.end_ns - phase.start_ns)
-                    // (month.end_ns - month.start_ns)
-                )
-                found[uid] = min(max((former if base is None else base) + more, 0), limits.VALUE_MAX)
-            elif base is not None and gets.amount == former:
-                found[uid] = base
         return found
 
-    def _default_of(self, phase: Phase, uid: int) -> Included | None:
-        """Return the default allowance that a phase replaces."""
+    def moved_by(self, months: AccountMonths) -> list[TimelineChange]:
+        """Return the changes by which the facts that wait for a term's end follow a new billing day."""
+        scheduled = (
+            group for group, phases in self._timelines.items() if phases and phases[-1].start_ns > self.now_ns
+        )
+        return self.changes({group: [] for group in scheduled}, months) if self.has_terms else []
+
+    def _change(self, group: str, new: list[Fact], calendar: Calendar, number: int) -> TimelineChange | None:
+        """Return what some facts change in a group; None if the call that has made them is a repeat."""
+        old, known = self._timelines.get(group, ()), self._facts(group)
+        from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
+        derivation = Derivation([*known, *new], self._context(calendar), old, from_ns)
+        derivation.run_until(self.now_ns)
+        before = derivation.scheduled()
+        derivation.run_until(self.now_ns + 1)
+        after = derivation.scheduled()
+        derivation.run_until(TIME_END_NS)
+        timeline = derivation.phases if self.has_terms else as_earlier(derivation.phases, [*known, *new])
+        same = _common_length(old, timeline)
+        if same == len(old) == len(timeline):
+            is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)
+            # A dated fact may change nothing until an earlier one arrives.
+            is_news = not _is_repeat(known, new) if from_ns < self.now_ns else is_scheduled
+            if not is_news or not self.has_terms:
+                return None
+        _check_size(
+            old, timeline, len(known), ends=same < len(timeline) and not timeline[same].subscriptions()
+        )
+        stored = self._ledger.subscriptions.facts_of(self._account, group)
+        return TimelineChange(
+            self._account,
+            group,
+            min(
+                (phases[same].start_ns for phases in (old, timeline) if same < len(phases)),
+                default=TIME_END_NS,
+            ),
+            [replace(phase, number=at) for at, phase in enumerate(timeline[same:], number)],
+            [*known[len(stored) :], *new] if self.has_terms else [],
+        )
+
+    def _facts(self, group: str) -> Sequence[Fact]:
+        """Return a group's facts. Its first ones come from a timeline of rules 12, or from earlier calls about all plans."""
+        subscriptions = self._ledger.subscriptions
+        if stored := subscriptions.facts_of(self._account, group):
+            return stored
+        if timeline := self._timelines.get(group):
+            return facts_of(timeline, self.now_ns - 1, self.calendar.month_at(self.now_ns).end_ns)
+        return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
+
+    def _context(self, calendar: Calendar) -> Context:
+        return Context(self._plans, calendar, self._default_at)
+
+    def _default_at(self, uid: int, time_ns: int) -> Included | None:
         place = self._ledger.place_of(uid)
-        if place < 0 or self._plans[phase.plan, phase.version].record.plan.kind == "add_on":
+        if place not in self._ledger.versions.beginnings:
             return None
-        amount, every, overage_max = DefaultAllowance.of(self._ledger.features[place])
+        amount, every, overage_max = DefaultAllowance.of(self._ledger.versions.allowance_at(place, time_ns))
         return None if amount == NOTHING else Included(every, amount, overage_max, None, None)
 
 
-def started_ns(timeline: Timeline, phase: Phase) -> int:
-    """Return since when an account has been on a phase's plan without a break."""
-    for earlier in reversed(phases_before(timeline, phase.start_ns)):
-        if earlier.plan != phase.plan:
-            break
-        phase = earlier
-    return phase.start_ns
+def _options(
+    head: _Head, quantity: int | None, overrides: dict[int, Allowance] | None, *, prorates: bool = False
+) -> list[Fact]:
+    """Return the facts of a call's options. An omitted option makes none."""
+    found: list[Fact] = [] if quantity is None else [Quantity(*head, quantity, prorates)]
+    return found if overrides is None else [*found, Overrides(*head, overrides, prorates)]
 
 
-def _after_trial(timeline: Timeline, trial: Phase) -> list[Phase]:
-    """Return what follows a trial: its plan, or what a timeline has scheduled apart from that plan and from trials."""
-    end_ns = trial.trial_ends_ns
-    if trial.continues:
-        return [replace(trial, start_ns=end_ns, trial_ends_ns=0, continues=False, is_migration=False)]
-    others = [
-        one for one in phases_from(timeline, end_ns) if one.plan != trial.plan and not one.trial_ends_ns
+def _common_length(old: Timeline, new: Timeline) -> int:
+    """Return how many of their first phases two timelines have in common."""
+    for count, (one, other) in enumerate(zip(old, new, strict=False)):
+        if one is not other and _key_of(one) != _key_of(other):
+            return count
+    return min(len(old), len(new))
+
+
+def _key_of(phase: Phase) -> tuple[object, ...]:
+    return phase.start_ns, settings_of(phase), phase.prorated, phase.is_contract_end
+
+
+def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
+    """Return whether the last call that was announced at the same instant has made the same facts."""
+    earlier = [one for one in known if one.announced_ns == new[0].announced_ns][-len(new) :]
+    return [(type(one), *astuple(one)[1:]) for one in earlier] == [
+        (type(one), *astuple(one)[1:]) for one in new
     ]
-    return [replace(others[0], start_ns=end_ns), *others[1:]] if others else [Phase(0, end_ns)]
 
 
-def _is_migrated(phase: Phase, step: MigrationStep) -> bool:
-    if phase.plan != step.plan or phase.version == step.version:
-        return False
-    return phase.version < step.version if step.from_version is None else phase.version == step.from_version
-
-
-def _migrated(timeline: Timeline, step: MigrationStep, from_ns: int) -> list[Phase]:
-    """Return a timeline whose plan has another version from an instant on."""
-    found = list(phases_before(timeline, from_ns))
-    for phase in phases_from(timeline, from_ns):
-        if _is_migrated(phase, step):
-            found.append(
-                replace(phase, start_ns=max(phase.start_ns, from_ns), version=step.version, is_migration=True)
-            )
-        elif phase.start_ns >= from_ns:
-            found.append(phase)
-    return found
-
-
-def _size_of(included: Included | None) -> tuple[float, float]:
-    """Return a key by which a larger allowance sorts later."""
-    if included is None:
-        return -1, -1
-    amount, overage = (
-        _ENDLESS if one == UNLIMITED else one for one in (included.amount, included.overage_max)
-    )
-    return amount * _PER_CENTURY[included.every], overage
-
-
-def _terms_of(phase: Phase) -> tuple[object, ...]:
-    return (
-        phase.plan,
-        phase.version,
-        phase.quantity,
-        phase.overrides,
-        phase.trial_ends_ns,
-        phase.continues,
-        phase.source,
-    )
-
-
-def _is_same(one: Phase, other: Phase) -> bool:
-    return one is other or (one.start_ns == other.start_ns and _terms_of(one) == _terms_of(other))
+def _check_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
+    """Refuse a change beyond the limit, unless it ends the subscription."""
+    most = limits.SUBSCRIPTION_CHANGES_MAX
+    if (len(new) > max(len(old), most) or fact_count >= _FACTS_A_CHANGE * most) and not ends:
+        raise InvalidRequestError(f"a subscription has at most {most:,} changes")

@@ -9,8 +9,9 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.ledger import billing_records, draws
 from tallymark_store.ledger.plan_rows import PlanRows, same_rows
 from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
+from tallymark_store.ledger.rules.facts import Migration, Start
+from tallymark_store.ledger.rules.phases import Phase, phases_from
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
-from tallymark_store.ledger.subscriptions import phases_from
 from tallymark_store.ledger.windows import GrantWindows
 
 if TYPE_CHECKING:
@@ -26,7 +27,11 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
         ledger.subscriptions.add_plan(record.plan, offset)
     plans = ledger.subscriptions.plans
     for change in record.changes:
-        if any(phase.plan and (phase.plan, phase.version) not in plans for phase in change.phases):
+        named = [*(one for phase in change.phases for one in phase.subscriptions()), *change.facts]
+        if any(
+            isinstance(one, Phase | Start | Migration) and (one.plan, one.version) not in plans
+            for one in named
+        ):
             raise RemoteProtocolError(
                 f"the subscription at offset {offset} names a plan that isn't in the log"
             )

@@ -1,52 +1,33 @@
-"""The subscriptions of a partition's accounts: for each account and group of plans, a timeline of phases (ADR 37)."""
+"""The subscriptions of a partition's accounts: for each account and group of plans, facts and a timeline (ADR 47)."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
-from tallymark_protocol.model import Allowance
-from tallymark_store.ledger.records import Phase, TimelineChange
-
-Timeline = Sequence[Phase]  # in the order of time
-Timelines = Mapping[str, Timeline]  # of one account, by group; replaced, and never changed
+from tallymark_store.ledger.records import TimelineChange
+from tallymark_store.ledger.rules.facts import Fact
+from tallymark_store.ledger.rules.phases import (
+    EARLIER_FIELDS,
+    Phase,
+    PlanVersion,
+    Timeline,
+    Timelines,
+    phases_before,
+)
 
 _NONE: Final[Timelines] = {}
-_start_of: Final = attrgetter("start_ns")
-
-
-def phase_at(timeline: Timeline, time_ns: int) -> Phase | None:
-    """Return the phase that holds at an instant; None before the first one."""
-    count = bisect_right(timeline, time_ns, key=_start_of)
-    return timeline[count - 1] if count else None
-
-
-def phases_before(timeline: Timeline, time_ns: int) -> Timeline:
-    """Return the phases that start before an instant."""
-    return timeline[: bisect_right(timeline, time_ns - 1, key=_start_of)]
-
-
-def phases_from(timeline: Timeline, time_ns: int) -> Timeline:
-    """Return the phase that holds at an instant, if any, and all later ones."""
-    return timeline[max(bisect_right(timeline, time_ns, key=_start_of) - 1, 0) :]
-
-
-class PlanVersion(NamedTuple):
-    """A version of a plan that the log has."""
-
-    offset: int  # of the first record with it
-    record: PlanRecord
-    allowances: dict[int, Allowance]  # by the uid of a feature
+_Facts = Mapping[str, Sequence[Fact]]  # of one account, by group; replaced, and never changed
 
 
 class _Stored(msgspec.Struct, array_like=True):
     plans: list[tuple[int, PlanRecord]]
     timelines: dict[int, dict[str, list[Phase]]]
+    facts: dict[int, dict[str, list[Fact]]] = {}
 
 
 class Subscriptions:
@@ -64,9 +45,9 @@ class Subscriptions:
         self.plans: dict[tuple[str, int], PlanVersion] = {}
         self.accounts = list(stored.timelines)
         self._timelines: dict[int, Timelines] = dict(stored.timelines)
-        self._replaced: list[
-            tuple[int, int, Timelines]
-        ] = []  # by uncommitted records: offset, account, former timelines
+        self._facts: dict[int, _Facts] = dict(stored.facts)
+        # By uncommitted records: offset, account, former timelines, former facts.
+        self._replaced: list[tuple[int, int, Timelines, _Facts | None]] = []
         self.capped: set[int] = set()
         for offset, record in stored.plans:
             self.add_plan(record, offset)
@@ -80,6 +61,10 @@ class Subscriptions:
     def of(self, account: int) -> Timelines:
         """Return an account's timelines."""
         return self._timelines.get(account, _NONE)
+
+    def facts_of(self, account: int, group: str) -> Sequence[Fact]:
+        """Return the facts of an account's subscriptions in a group, in the order of their calls."""
+        return self._facts.get(account, {}).get(group, ())
 
     def next_number(self, account: int) -> int:
         """Return a number above those of an account's phases."""
@@ -106,7 +91,11 @@ class Subscriptions:
         if former is _NONE:
             self.accounts.append(change.account)
         self._note_caps(change.phases)
-        self._replaced.append((offset, change.account, former))
+        facts = self._facts.get(change.account)
+        self._replaced.append((offset, change.account, former, facts))
+        if change.facts:
+            known = self.facts_of(change.account, change.group)
+            self._facts[change.account] = {**(facts or {}), change.group: [*known, *change.facts]}
         timeline = [*phases_before(former.get(change.group, ()), change.from_ns), *change.phases]
         self._timelines[change.account] = {**former, change.group: timeline}
 
@@ -117,30 +106,44 @@ class Subscriptions:
 
     def take_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
-        self._undo(self._timelines, applied)
+        self._undo(self._timelines, self._facts, applied)
         self._replaced = [one for one in self._replaced if one[0] < applied]
         del self.accounts[len(self._timelines) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < applied}
 
-    def _undo(self, timelines: dict[int, Timelines], applied: int) -> None:
-        for offset, account, former in reversed(self._replaced):
+    def _undo(self, timelines: dict[int, Timelines], facts: dict[int, _Facts], applied: int) -> None:
+        for offset, account, former, former_facts in reversed(self._replaced):
             if offset < applied:
                 break
             if former is _NONE:
                 del timelines[account]
             else:
                 timelines[account] = former
+            if former_facts is None:
+                facts.pop(account, None)
+            else:
+                facts[account] = former_facts
 
     def encode(self, applied: int, keeps: Callable[[int], bool] | None = None) -> bytes:
         """Return the subscriptions as of the folded offset, of all accounts or of some; empty where there are none."""
-        timelines = (
-            {account: one for account, one in self._timelines.items() if keeps(account)}
-            if keeps
-            else dict(self._timelines)
-        )
-        self._undo(timelines, applied)
+        timelines, facts = dict(self._timelines), dict(self._facts)
+        self._undo(timelines, facts, applied)
+        if keeps is not None:
+            timelines = {account: one for account, one in timelines.items() if keeps(account)}
+            facts = {account: one for account, one in facts.items() if account in timelines}
+        if not timelines:
+            return b""
         plans = [(one.offset, one.record) for one in self.plans.values() if one.offset < applied]
-        return msgspec.msgpack.encode((plans, timelines)) if timelines else b""
+        return msgspec.msgpack.encode((plans, timelines, facts) if facts else (plans, _as_earlier(timelines)))
+
+
+def _as_earlier(timelines: dict[int, Timelines]) -> object:
+    """Return timelines as a release without facts encodes them, so that the digests of replicas agree in an upgrade."""
+    astuple = msgspec.structs.astuple
+    return {
+        account: {group: [astuple(one)[:EARLIER_FIELDS] for one in phases] for group, phases in own.items()}
+        for account, own in timelines.items()
+    }
 
 
 def version_of(record: PlanRecord, offset: int = -1) -> PlanVersion:

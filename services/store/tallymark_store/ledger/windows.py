@@ -6,7 +6,7 @@ windows without changing the row.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -22,10 +22,12 @@ from tallymark_protocol.definitions.features import (
 )
 from tallymark_protocol.model import Every, PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
+from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, Period, day_of, period_of, window_of
-from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.records import Carried
-from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC
+from tallymark_store.ledger.rules.plan_grants import LENGTHS, PlanGrant
+from tallymark_store.ledger.rules.rollover import Carried
+from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, with_remainder
 from tallymark_store.ledger.tables import Row, number_of
 
 NOTHING: Final = -2  # the amount of a feature without a default allowance
@@ -44,12 +46,20 @@ class PlanState(NamedTuple):
     turns_ns: int  # when the next terms begin; 0: never
 
 
+class Inherited(NamedTuple):
+    """What the first window of a plan grant takes over from the grants before it."""
+
+    used: int = 0
+    beyond: int = 0
+    carried: Carried = ()
+
+
 class AccountPlans(NamedTuple):
     """Looks up an account's plan grants of a feature by key."""
 
     grant: Callable[[int], PlanGrant]
     carried: Callable[[int], Carried]  # into the window that the grant's row has
-    kept: Callable[[int], int]  # the usage with which the grant's first window begins
+    kept: Callable[[PlanGrant], Inherited]
 
 
 class Window(NamedTuple):
@@ -116,6 +126,7 @@ class GrantWindows:
         self._has_books = record.books is not None
         self._months = months if self._has_books else NO_BILLINGS
         self._own_months = months
+        self._periods: dict[int, Periods] = {}  # by the key of a plan grant with windows of its own
 
     def default_window(self, time_ns: int) -> Period:
         """Return the default allowance's window that has an instant, for accounts without a billing day."""
@@ -146,8 +157,16 @@ class GrantWindows:
     def plan_window(self, plan: PlanGrant, time_ns: int) -> Period:
         """Return a plan grant's window that has an instant. The first window may have begun before the grant.
 
-        Days and months are the account's. A year, and the single window of a one-time allowance, go on after a gap in the subscription.
+        Days are the account's, and so are months without an anchor. A year without an anchor, and the single window of a one-time
+        allowance, go on after a gap in the subscription.
         """
+        if plan.has_own_windows:
+            periods = self._periods_of(plan)
+            return (
+                periods.at(time_ns)
+                if plan.fixed_term is None
+                else with_remainder(periods, time_ns, plan.fixed_term)
+            )
         every, months = self.every_of({"every": plan.every}), self._own_months
         if every in {"day", "month"}:
             base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
@@ -155,6 +174,38 @@ class GrantWindows:
         if every is None:
             return Period(plan.earlier[0].start_ns if plan.earlier else plan.starts_ns, TIME_END_NS)
         return self._year_at(self.years_from(plan), time_ns)
+
+    def _periods_of(self, plan: PlanGrant) -> Periods:
+        if plan.key not in self._periods:
+            length = LENGTHS[self.every_of({"every": plan.every})]
+            years = partial(self._year_at, self.years_from(plan)) if length == YEAR else None
+            self._periods[plan.key] = Periods(
+                Calendar(self._own_months, self._zone), length, plan.cycles, years
+            )
+        return self._periods[plan.key]
+
+    def own_resets(self, plan: PlanGrant, until_ns: int) -> Iterator[int]:
+        """Yield the instants up to `until_ns` at which a plan grant resets, unless these follow from the account's calendar."""
+        time_ns = plan.starts_ns
+        while not self._follows_calendar(plan) and time_ns < min(until_ns, plan.expires_ns):
+            time_ns = self.plan_window(plan, time_ns).end_ns
+            yield time_ns
+
+    def _follows_calendar(self, plan: PlanGrant) -> bool:
+        """Return whether a plan grant resets only when the account does, as a subscription that has set the billing day."""
+        if not plan.has_own_windows:
+            return True
+        billings, cycle = self._own_months.billings, plan.cycles[0]
+        if len(billings) != 1 or len(plan.cycles) > 1 or self.every_of({"every": plan.every}) != "month":
+            return False
+        (billing,) = billings
+        anchor = Anchor.at(cycle.anchor_ns, UTC if cycle.is_utc else billing.zone)
+        is_same = (anchor.day, anchor.clock_ns, anchor.zone.name) == (
+            billing.day,
+            billing.clock_ns,
+            billing.zone.name,
+        )
+        return is_same and billing.from_ns <= plan.starts_ns
 
     def years_from(self, plan: PlanGrant) -> int:
         """Return the instant from which the years of a plan grant follow each other."""
@@ -240,14 +291,17 @@ class GrantWindows:
             period = self.plan_window(plan, end_ns)
             if not rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
                 period = self.plan_window(plan, self.plan_window(plan, now_ns).start_ns - 1)
-            kept = self._plans.kept(key) if period.start_ns < plan.starts_ns else 0
+            kept = Inherited()
+            if not has_begun and plan.may_inherit and (period.start_ns < plan.starts_ns or plan.resumes):
+                kept = self._plans.kept(plan) if period.start_ns <= plan.starts_ns else kept
+                carried = kept.carried
             period = Period(max(period.start_ns, end_ns), period.end_ns)
-            if rolls_over and not kept:
+            if rolls_over and not kept.used:
                 period, carried = self.skip_unused(plan, period, carried, now_ns)
-            known = Window(period, 0, kept)
+            known = Window(period, 0, kept.used, kept.beyond)
         amount = plan.amount_at(now_ns, known.period.start_ns, carried)
         return Windows(
-            known._replace(amount=amount, plan=plan_state(plan, carried, now_ns)),
+            known._replace(amount=amount, plan=self.plan_state(plan, carried, now_ns)),
             past if self._has_books else None,
         )
 
@@ -255,8 +309,10 @@ class GrantWindows:
         """Return what a window of a plan grant leaves to the next one."""
         if not plan.rolls_over:
             return ()
-        starts = (billing.from_ns for billing in self._months.billings[1:])
-        is_cut = window.end_ns in starts and self._months.is_restart(window.end_ns)
+        if plan.has_own_windows:
+            is_cut = self._periods_of(plan).is_cut_short(window.end_ns)
+        else:
+            is_cut = Calendar(self._months, self._zone).is_restart(window.end_ns)
         return plan.carried_from(window, carried, used, is_whole_month=not is_cut)
 
     def skip_unused(
@@ -269,7 +325,8 @@ class GrantWindows:
         start_ns = window.start_ns
         if time_ns - start_ns < 2 * _UNSKIPPED_NS or plan.step_at(start_ns)[0] >= start_ns:
             return window, carried
-        billings = (one.from_ns for one in self._own_months.billings if one.from_ns >= start_ns)
+        changes = [one.from_ns for one in self._own_months.billings] + [one.from_ns for one in plan.cycles]
+        billings = iter(sorted(one for one in changes if one >= start_ns))
         until_ns = (
             min(time_ns, plan.turns_after(start_ns) or time_ns, next(billings, time_ns)) - _UNSKIPPED_NS
         )
@@ -279,6 +336,12 @@ class GrantWindows:
         return later, plan.carried_through(
             window, round((later.start_ns - start_ns) / _MEAN_MONTH_NS), carried
         )
+
+    def plan_state(self, plan: PlanGrant, carried: Carried, time_ns: int) -> PlanState:
+        """Return the state of a plan grant at an instant of its term. A change makes the core ask for an outline (`outlines`)."""
+        start_ns, _, included = plan.step_at(time_ns)
+        has_changed = start_ns > plan.starts_ns or not self._follows_calendar(plan)
+        return PlanState(carried, included.overage_max, start_ns * has_changed, plan.turns_after(time_ns))
 
     def latest(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at any instant: an expired grant stays in its last window, and a future one has its first."""
@@ -296,14 +359,6 @@ class GrantWindows:
         grant["past_used"], grant["past_beyond"] = int128.to_words(past.used), int128.to_words(past.beyond)
         if grant["every"] == EVERY_DEFAULT:
             grant["amount"], grant["terms"] = present.amount, self.default.rule
-
-
-def plan_state(plan: PlanGrant, carried: Carried, time_ns: int) -> PlanState:
-    """Return the state of a plan grant at an instant of its term."""
-    start_ns, _, included = plan.step_at(time_ns)
-    return PlanState(
-        carried, included.overage_max, start_ns * (start_ns > plan.starts_ns), plan.turns_after(time_ns)
-    )
 
 
 def _period_of(grant: Row) -> Period:

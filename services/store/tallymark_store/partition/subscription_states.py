@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from tallymark_protocol.messages import ScheduledChange, SubscriptionInfo, SubscriptionState
-from tallymark_store.ledger.records import Phase
-from tallymark_store.ledger.subscription_changes import started_ns
-from tallymark_store.ledger.subscriptions import (
+from tallymark_protocol.periods.zones import UTC
+from tallymark_store.ledger.rules.phases import (
+    NO_PLAN,
+    Phase,
     Timeline,
     phase_at,
     phases_from,
+    settings_of,
+    started_ns,
 )
+from tallymark_store.ledger.rules.terms import Calendar, term_end
 from tallymark_store.partition.partition import Partition
 
 
 def subscriptions_of(partition: Partition, account: int, now_ns: int) -> list[SubscriptionInfo]:
-    """Return an account's current and scheduled subscriptions, without the default plan. Base plans come first."""
+    """Return an account's current, scheduled and paused subscriptions, without the default plan. Base plans come first."""
     found = [
         subscription_in(partition, account, one, now_ns)
         for one in partition.judged.ledger.subscriptions.of(account).values()
@@ -43,13 +49,14 @@ def subscription_in(
     partition: Partition, account: int, timeline: Timeline, now_ns: int
 ) -> SubscriptionInfo | None:
     """Return the current subscription of a timeline; else the next one, or else the last one."""
-    phase = next((one for one in (*phases_from(timeline, now_ns), *reversed(timeline)) if one.plan), None)
-    if phase is None:
+    coming = phases_from(timeline, now_ns)
+    outer = next((one for one in (*coming, *reversed(timeline)) if one.subscriptions()), None)
+    if outer is None:
         return None
-    later, ledger = phases_from(timeline, phase.start_ns)[1:], partition.judged.ledger
-    state: SubscriptionState = (
-        "scheduled" if now_ns < phase.start_ns else "trial" if phase.trial_ends_ns else "active"
-    )
+    phase, ledger = outer.subscriptions()[0], partition.judged.ledger
+    later = phases_from(timeline, outer.start_ns)[1:]
+    state = _state_of(outer, later, now_ns)
+    calendar = Calendar(ledger.billings.months_of(account), UTC)
     places = {ledger.place_of(uid): one for uid, one in phase.overrides.items()}
     return SubscriptionInfo(
         account,
@@ -57,7 +64,7 @@ def subscription_in(
         phase.plan,
         phase.version,
         ledger.subscriptions.plans[phase.plan, phase.version].record.plan.kind,
-        "ended" if later and later[0].start_ns <= now_ns else state,
+        state,
         started_ns(timeline, phase),
         phase.quantity,
         {
@@ -66,7 +73,30 @@ def subscription_in(
             if not ledger.features[place].deleted
         },
         phase.trial_ends_ns,
-        next((one.start_ns for one in later if one.plan != phase.plan), 0),
+        next((one.start_ns for one in later if (one.subscriptions() or [NO_PLAN])[0].plan != phase.plan), 0),
         phase.source,
-        next((ScheduledChange(one.start_ns, one.plan, one.version, one.quantity) for one in later), None),
+        next(
+            (
+                ScheduledChange(one.start_ns, one.plan, one.version, one.quantity)
+                for one in later
+                if _shown_of(one) != _shown_of(outer)
+            ),
+            None,
+        ),
+        phase.anchor_ns,
+        "year" if phase.years_ns else "month",
+        term_end(timeline, calendar, now_ns) if state in {"active", "trial", "paused"} else 0,
     )
+
+
+def _state_of(phase: Phase, later: Timeline, now_ns: int) -> SubscriptionState:
+    if now_ns < phase.start_ns:
+        return "scheduled"
+    if later and later[0].start_ns <= now_ns:
+        return "ended"
+    return "paused" if phase.is_pause else "trial" if phase.trial_ends_ns else "active"
+
+
+def _shown_of(phase: Phase) -> tuple[object, ...]:
+    """Return what a caller sees of a phase, which isn't the paid subscription beneath a trial."""
+    return phase.is_pause, settings_of(replace((phase.subscriptions() or [NO_PLAN])[0], suspended=None))

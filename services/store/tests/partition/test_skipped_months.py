@@ -9,7 +9,7 @@ from tallymark_protocol.model import Draw, Feature, Rollover
 from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, transitions
-from tallymark_store.ledger.records import Phase
+from tallymark_store.ledger.rules.phases import Phase
 from tallymark_store.ledger.rules.plan_grants import Included, PlanGrant
 from tallymark_store.ledger.windows import GrantWindows
 

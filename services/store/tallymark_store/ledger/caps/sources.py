@@ -14,7 +14,8 @@ from tallymark_protocol.messages import CapSource
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import OwnCap
-from tallymark_store.ledger.subscriptions import Subscriptions, phases_from
+from tallymark_store.ledger.rules.phases import phases_from
+from tallymark_store.ledger.subscriptions import Subscriptions
 
 OwnCaps = Mapping[int, list[OwnCap]]  # of one account, by the uid of a feature; replaced, and never changed
 _NONE: Final[OwnCaps] = {}

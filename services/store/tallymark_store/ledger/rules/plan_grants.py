@@ -1,13 +1,14 @@
 """Derives an account's grants of a feature from its subscriptions (ADR 37). Pure.
 
 A **plan grant** lasts as long as the plans of one group include the feature without a gap, and with the same window length. A
-change of plan within that time is a **step** of the grant's terms, so the usage and the rollover stay.
+change of plan within that time is a **step** of the grant, so the usage and the rollover stay. A trial is a grant of its own, without
+rollover. After a trial or a pause, another grant **resumes** the paid one.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -16,11 +17,13 @@ from tallymark_protocol.definitions.features import EVERY, EVERY_ADD_ON, EVERY_P
 from tallymark_protocol.model import Every, Rollover
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.records import Carried, Phase
-from tallymark_store.ledger.rules.rollover import after_month, after_unused_months, total
-from tallymark_store.ledger.subscriptions import PlanVersion, Timeline, Timelines
+from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines
+from tallymark_store.ledger.rules.rollover import Carried, after_month, after_unused_months, total
+from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_cycle
 
 Plans = Mapping[tuple[str, int], PlanVersion]
+
+LENGTHS: Final[Mapping[Every | None, int]] = {"month": MONTH, "year": YEAR}  # of windows that anchors move
 
 _start_of: Final = itemgetter(0)
 _CODES: Final = {every: EVERY_PLAN + code for code, every in enumerate((None, *EVERY))}
@@ -72,6 +75,35 @@ class PlanGrant(NamedTuple):
     expires_ns: int
     earlier: list[Period]  # the terms of the group's earlier grants with the same window length
     steps: list[tuple[int, Phase, Included]]  # each from an instant on
+    cycles: Sequence[Cycle] = ()  # of its months or years, from those of the grant that it resumes on
+    fixed_term: Period | None = None  # of a trial or a contract, whose remainder joins the window before
+    trial_starts_ns: int = 0  # as in `Phase`
+    resumes: int = 0  # the key of a grant; 0: none
+    resumes_rollover: bool = False  # whether that grant rolls over
+    may_inherit: bool = True  # False: its first window begins unused, whatever other grants have covered
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether the grant is a trial's own."""
+        return bool(self.trial_starts_ns)
+
+    @property
+    def has_own_windows(self) -> bool:
+        """Whether the windows may differ from those of the account's calendar."""
+        return bool(self.cycles) and (
+            self.fixed_term is not None or any(one.anchor_ns for one in self.cycles)
+        )
+
+    def shares_windows(self, earlier: PlanGrant) -> bool:
+        """Return whether what an earlier grant of the group has covered counts against this one's first window.
+
+        A trial uses up nothing that was paid for, and a subscription with another anchor was paid for again.
+        """
+        if earlier.trial_starts_ns != self.trial_starts_ns:
+            return False
+        return not self.cycles or self.cycles[0].anchor_ns == (
+            earlier.cycles[-1].anchor_ns if earlier.cycles else 0
+        )
 
     def step_at(self, time_ns: int) -> tuple[int, Phase, Included]:
         """Return the step that holds at an instant; the first one before the grant starts."""
@@ -84,8 +116,8 @@ class PlanGrant(NamedTuple):
 
     @property
     def rolls_over(self) -> bool:
-        """Whether some step has a rollover."""
-        return any(included.rollover is not None for _, _, included in self.steps)
+        """Whether some step has a rollover, or the grant that it resumes."""
+        return self.resumes_rollover or any(included.rollover is not None for _, _, included in self.steps)
 
     def amount_at(self, time_ns: int, window_start_ns: int, carried: Carried) -> int:
         """Return the amount of a window at one of its instants, with what was carried into the window."""
@@ -111,27 +143,87 @@ class PlanGrant(NamedTuple):
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int) -> list[PlanGrant]:
     """Return the grants of the feature with a uid that follow from one timeline."""
     found: list[PlanGrant] = []
-    last: Included | None = None
+    last: Included | None = None  # of the phase before
+    suspended: PlanGrant | None = None
+    follows_trial = False
     for phase in timeline:
         included = included_by(phase, plans, uid)
-        if last is not None and included is not None and included.every == last.every:
-            if included != last or included.prorated is not None:
-                found[-1].steps.append((phase.start_ns, phase, included))
+        if included is not None and phase.trial_starts_ns:
+            included = included._replace(rollover=None)
+        if last is not None and included is not None and _goes_on(found[-1], phase, included):
+            found[-1] = _with_phase(found[-1], phase, included)
         else:
             if last is not None:
-                found[-1] = found[-1]._replace(expires_ns=phase.start_ns)
+                found[-1] = _ended_by(found[-1], phase)
+                suspended = suspended if found[-1].is_trial else found[-1]
             if included is not None:
-                is_add_on = plans[phase.plan, phase.version].record.plan.kind == "add_on"
-                every, steps = (
-                    _CODES[included.every] + EVERY_ADD_ON * is_add_on,
-                    [(phase.start_ns, phase, included)],
-                )
-                earlier = [Period(one.starts_ns, one.expires_ns) for one in found if one.every == every]
-                found.append(
-                    PlanGrant(-2 - phase.number, group, every, phase.start_ns, TIME_END_NS, earlier, steps)
-                )
-        last = included
+                grant = _begun_by(group, phase, included, plans, found, follows_trial=follows_trial)
+                if suspended is not None and not grant.is_trial and suspended.every == grant.every:
+                    grant = _resuming(grant, suspended)
+                found.append(_with_phase(grant, phase, included))
+        if phase.paid is None or phase.paid is phase:
+            suspended = None
+        last, follows_trial = included, bool(phase.trial_starts_ns)
     return found
+
+
+def _goes_on(grant: PlanGrant, phase: Phase, included: Included) -> bool:
+    return included.every == grant.steps[-1][2].every and phase.trial_starts_ns == grant.trial_starts_ns
+
+
+def _begun_by(
+    group: str,
+    phase: Phase,
+    included: Included,
+    plans: Plans,
+    before: list[PlanGrant],
+    *,
+    follows_trial: bool,
+) -> PlanGrant:
+    """Return a grant without steps."""
+    is_add_on = plans[phase.plan, phase.version].record.plan.kind == "add_on"
+    every = _CODES[included.every] + EVERY_ADD_ON * is_add_on
+    alike = [one for one in before if one.trial_starts_ns == phase.trial_starts_ns]
+    earlier = [Period(one.starts_ns, one.expires_ns) for one in alike if one.every == every]
+    follows_default = not (phase.trial_starts_ns or phase.anchor_ns or follows_trial)
+    return PlanGrant(
+        -2 - phase.number,
+        group,
+        every,
+        phase.start_ns,
+        TIME_END_NS,
+        earlier,
+        [],
+        trial_starts_ns=phase.trial_starts_ns,
+        may_inherit=follows_default or bool(alike),
+    )
+
+
+def _resuming(grant: PlanGrant, suspended: PlanGrant) -> PlanGrant:
+    return grant._replace(
+        cycles=suspended.cycles, resumes=suspended.key, resumes_rollover=suspended.rolls_over
+    )
+
+
+def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
+    """Return a grant that lasts through a phase. A step begins where the allowance changes, or the line of the bill."""
+    _, former, had = grant.steps[-1] if grant.steps else (0, phase, None)
+    has_new_line = phase.is_derived and (
+        (phase.plan, phase.version, phase.quantity) != (former.plan, former.version, former.quantity)
+    )
+    if included != had or included.prorated is not None or has_new_line:
+        grant.steps.append((phase.start_ns, phase, included))
+    if included.every not in LENGTHS:
+        return grant
+    cycles = with_cycle(grant.cycles, phase, LENGTHS[included.every])
+    trial = Period(phase.trial_starts_ns, phase.trial_ends_ns) if grant.is_trial else None
+    is_same = cycles is grant.cycles and trial == grant.fixed_term
+    return grant if is_same else grant._replace(cycles=cycles, fixed_term=trial)
+
+
+def _ended_by(grant: PlanGrant, phase: Phase) -> PlanGrant:
+    term = Period(grant.starts_ns, phase.start_ns) if phase.is_contract_end else grant.fixed_term
+    return grant._replace(expires_ns=phase.start_ns, fixed_term=term)
 
 
 def grants_of(timelines: Timelines, plans: Plans, uid: int) -> dict[int, PlanGrant]:

@@ -17,7 +17,9 @@ from typing import Final
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.model import Rollover
-from tallymark_store.ledger.records import Carried
+from tallymark_store.ledger.rules.phases import Word
+
+Carried = tuple[tuple[int, Word], ...]  # amounts, each after the months that it has left; ascending
 
 FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
 

@@ -1,0 +1,347 @@
+"""Paid terms on the test clock: what a business expects of anchors, trials, pauses and changes of subscriptions."""
+
+import contextlib
+import datetime as dt
+import itertools
+
+import pytest
+
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+    MetricSchema,
+    PeriodType,
+    Plan,
+    Rollover,
+)
+from tallymark_node import dev
+from tallymark_node.config import Settings
+
+pytestmark = pytest.mark.ci
+
+
+def at(text):
+    """Return an instant of 2031, such as "03-10 14:00"."""
+    return dt.datetime.fromisoformat(text if text[4:5] == "-" else f"2031-{text}").replace(tzinfo=dt.UTC)
+
+
+def soft(amount, **more):
+    return Allowance(amount, limit="soft", **more)
+
+
+class Business:
+    """A client, with short ways to ask about the feature "api"."""
+
+    def __init__(self, client):
+        self.client = client
+
+    def __getattr__(self, name):
+        return getattr(self.client, name)
+
+    async def move_to(self, text):
+        await self.client.advance_clock(to=at(text))
+
+    async def use(self, account, amount, when=None):
+        assert (await self.client.ingest(Event(account, "calls", amount, when and at(when)))).ok
+
+    async def left(self, account):
+        return (await self.client.entitlement(account, "api")).left
+
+    async def billed(self, account, *months):
+        """Return what is included and over on the bills of some months of 2031."""
+        lines = [
+            line
+            for month in months
+            async for bill in self.client.bills(f"2031-{month}", account=account)
+            for line in bill.features
+        ]
+        return sum(one.included for one in lines), sum(one.over for one in lines)
+
+    async def held(self, account):
+        return [(one.plan, one.quantity) for one in await self.client.subscriptions(account)]
+
+
+@pytest.fixture
+def business(tmp_path):
+    @contextlib.asynccontextmanager
+    async def opened(start, *plans):
+        settings = Settings(
+            port=0, data_dir=str(tmp_path), partition_count=1, test_clock=at(start).isoformat()
+        )
+        async with dev.running(settings) as node, AsyncClient(node.address) as client:
+            await client.metrics.create(
+                MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+            )
+            await client.features.create(Feature("api", [Draw("calls")]))
+            for plan in plans:
+                await client.plans.create(plan)
+            yield Business(client)
+
+    return opened
+
+
+async def test_an_allowance_lasts_to_the_second_of_its_anchor(business):
+    plans = Plan("pro", {"api": soft(500)}), Plan("lite", {"api": soft(100)})
+    async with business("01-31 14:01", *plans) as shop:
+        paid = at("01-31 14:00:07")
+        for account in ("leaves", "shrinks", "stays"):
+            found = await shop.subscribe(account, "pro", anchor=paid, when=paid)
+            await shop.use(account, 500)
+        assert (found.anchor, found.term, found.term_ends_at) == (paid, "month", at("02-28 14:00:07"))
+        assert (await shop.cancel("leaves"))[0].ends_at == at("02-28 14:00:07")
+        await shop.subscribe("shrinks", "lite")
+        await shop.move_to("02-28 09:00")
+        assert [await shop.left(one) for one in ("leaves", "shrinks", "stays")] == [0, 0, 0]
+        await shop.use("shrinks", 30)
+        await shop.move_to("02-28 14:01")
+        assert (await shop.held("leaves"), await shop.left("shrinks"), await shop.left("stays")) == (
+            [],
+            100,
+            500,
+        )
+        assert (await shop.entitlement("stays", "api")).resets_at == at("03-31 14:00:07")
+        assert await shop.billed("shrinks", "02") == (500, 30)
+
+
+async def test_a_second_product_and_a_restart_refill_only_their_own_subscription(business):
+    plans = [
+        Plan(code, {"api": soft(amount)}, group=code[0])
+        for code, amount in (("a1", 10), ("b1", 200), ("b2", 300))
+    ]
+    async with business("03-10 00:00", *plans) as shop:
+        await shop.subscribe("acme", "a1")
+        await shop.use("acme", 10)
+        await shop.move_to("03-20 15:00")
+        await shop.subscribe("acme", "b1", anchor=at("03-20 15:00"))
+        assert await shop.left("acme") == 200
+        await shop.move_to("03-25 12:00")
+        await shop.subscribe("plain", "a1"), await shop.subscribe("plain", "b1")
+        await shop.use("plain", 210), await shop.use("acme", 200)
+        await shop.move_to("04-05 12:00")
+        await shop.subscribe("plain", "b2", first_month="new")
+        assert await shop.left("plain") == 300
+        await shop.move_to("04-21 00:00")
+        # Late events fall on both sides of the second product's renewal, within one bill.
+        await shop.client.ingest(
+            [Event("acme", "calls", n, at(when)) for n, when in ((25, "04-20 14:59"), (7, "04-20 15:01"))]
+        )
+        assert (await shop.left("acme"), await shop.billed("acme", "04", "05")) == (193, (227, 15))
+        await shop.move_to("04-25 00:01")
+        assert await shop.left("plain") == 310
+
+
+async def test_a_new_anchor_on_the_same_day_brings_no_allowance_and_a_new_payment_does(business):
+    async with business("03-10 14:00", Plan("pro", {"api": Allowance(500)})) as shop:
+        for account in ("moves", "moves-late", "returns", "undecided"):
+            await shop.subscribe(account, "pro")
+            await shop.use(account, 500)
+        await shop.subscribe("moves", "pro", anchor=at("03-10 14:00"))
+        await shop.cancel("returns", when="now"), await shop.cancel("undecided", when="now")
+        await shop.move_to("03-10 16:00")
+        (
+            await shop.subscribe("returns", "pro", anchor=at("03-10 16:00")),
+            await shop.subscribe("undecided", "pro"),
+        )
+        assert (await shop.left("returns"), await shop.left("undecided")) == (500, 0)
+        await shop.move_to("04-10 09:00")
+        await shop.use("moves-late", 400)
+        await shop.subscribe("moves-late", "pro", anchor=at("03-10 14:00"))
+        assert (await shop.left("moves"), await shop.left("moves-late")) == (0, 100)
+        await shop.move_to("04-10 14:01")
+        assert (await shop.left("moves"), await shop.left("moves-late")) == (500, 100)
+        assert (await shop.bill("moves")).period.end == at("05-10 14:00")
+
+
+async def test_a_trial_has_an_allowance_of_its_own(business):
+    plans = (
+        Plan("basic", {"api": soft(100, rollover=Rollover(max=200, months=3))}),
+        Plan("large", {"api": soft(5_000, rollover=Rollover())}),
+        Plan("daily", {"api": Allowance(9, every="day")}),
+    )
+    async with business("04-10 14:00", *plans) as shop:
+        await shop.subscribe("thirty", "large", trial_days=30)
+        (
+            await shop.subscribe("remainder", "large", trial_days=32),
+            await shop.subscribe("long", "large", trial_days=45),
+        )
+        await shop.subscribe("converts", "large", trial_days=7, after_trial="continue")
+        await shop.subscribe("daily", "daily", trial_days=7)
+        for account in ("tries", "tries-later"):
+            await shop.subscribe(account, "basic")
+            await shop.use(account, 30)
+        await shop.subscribe("tries", "large", trial_days=7)
+        for account in ("thirty", "remainder", "long", "converts", "tries"):
+            await shop.use(account, 5_000)
+        await shop.use("daily", 9)
+        await shop.move_to("04-11 00:01")
+        assert await shop.left("daily") == 9
+        await shop.move_to("05-05 00:00")
+        assert (await shop.left("tries"), await shop.left("converts")) == (70, 5_000)
+        await shop.use("tries", 80)
+        assert await shop.billed("tries", "05") == (5_100, 10)
+        await shop.subscribe("tries-later", "large", trial_days=14)
+        await shop.move_to("05-10 09:00")
+        assert [await shop.left(one) for one in ("thirty", "remainder", "long")] == [0, 0, 0]
+        await shop.move_to("05-11 09:00")
+        assert [await shop.left(one) for one in ("remainder", "long")] == [0, 5_000]
+        await shop.move_to("05-20 00:00")
+        assert await shop.left("tries-later") == 170  # what was paid for rolls over, and the trial doesn't
+        assert (await shop.take("tries-later", "calls", 200)).over == 30
+        assert await shop.billed("tries-later", "06") == (170, 30)
+
+
+async def test_the_last_days_of_a_contract_bring_no_allowance(business):
+    async with business("03-01 00:00", Plan("pro", {"api": Allowance(500)})) as shop:
+        await shop.subscribe("hours", "pro", ends_at=at("04-01 17:00"))
+        await shop.subscribe("week", "pro", ends_at=at("04-08"))
+        await shop.use("hours", 400), await shop.use("week", 400)
+        await shop.move_to("04-01 09:00")
+        assert (await shop.left("hours"), await shop.left("week")) == (100, 500)
+        await shop.subscribe("hours", "pro")  # the contract is renewed
+        assert await shop.left("hours") == 500
+
+
+async def test_a_prepaid_year_lasts_a_year(business):
+    yearly = Plan("yearly", {"api": soft(1_200, every="year", per_seat=True)}, term="year")
+    async with business("04-10 00:00", yearly, Plan("monthly", {"api": soft(100, per_seat=True)})) as shop:
+        for account in ("shrinks", "leaves"):
+            await shop.subscribe(account, "yearly", quantity=10, when=at("03-01"))
+            await shop.use(account, 7_000)
+        await shop.subscribe("by-price", "monthly", term="year", anchor=at("04-09 08:00"))
+        assert (await shop.change_subscription("shrinks", "yearly", quantity=5)).next.at == at("2032-03-01")
+        assert (await shop.cancel("leaves"))[0].ends_at == at("2032-03-01")
+        assert (await shop.cancel("by-price"))[0].ends_at == at("2032-04-09 08:00")
+        assert (await shop.cancel("by-price", when="month_end"))[0].ends_at == at("05-09 08:00")
+        await shop.move_to("05-02 00:00")
+        assert (await shop.left("shrinks"), await shop.left("leaves")) == (5_000, 5_000)
+        await shop.move_to("2032-03-01 00:01")
+        assert (await shop.left("shrinks"), await shop.held("leaves")) == (6_000, [])
+
+
+async def test_a_first_term_is_prorated(business):
+    async with business("04-16 00:00", Plan("pro", {"api": Allowance(300)})) as shop:
+        await shop.subscribe("one-call", "pro", billing_day=1, first_month="prorated")
+        await shop.accounts.set_billing("two-calls", day=1, time_zone="UTC")
+        await shop.subscribe("two-calls", "pro", first_month="prorated")
+        await shop.subscribe("anchored", "pro", anchor=at("05-01"), first_month="prorated")
+        await shop.subscribe("own-day", "pro", first_month="prorated")
+        accounts = "one-call", "two-calls", "anchored", "own-day"
+        assert [await shop.left(one) for one in accounts] == [149, 149, 149, 300]  # rounded down
+        assert len([one async for one in shop.bills("2031-04", account="one-call")]) == 1
+        await shop.move_to("05-01 00:01")
+        assert [await shop.left(one) for one in accounts] == [300] * 4
+
+
+async def test_a_seat_changes_only_the_seats(business):
+    async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
+        await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)
+        await shop.subscribe("cancelled", "team", quantity=5), await shop.cancel("cancelled")
+        await shop.subscribe("contract", "team", quantity=5, ends_at=at("06-01"))
+        await shop.subscribe("undecided", "team", quantity=5), await shop.cancel("undecided")
+        for account in ("on-trial", "cancelled", "contract"):
+            found = await shop.change_subscription(account, "team", quantity=6)
+            assert (found.quantity, found.state == "trial") == (6, account == "on-trial")
+            assert await shop.left(account) == 60
+        await shop.change_subscription("undecided", "team", quantity=2)
+        await shop.withdraw_change("undecided", kind="cancellation")
+        await shop.cancel("contract"), await shop.withdraw_change("contract")
+        await shop.move_to("05-05 00:00")
+        assert await shop.held("contract") == [("team", 6)]
+        await shop.move_to("07-05 00:00")
+        assert [await shop.held(one) for one in ("on-trial", "cancelled", "contract")] == [[], [], []]
+        assert await shop.held("undecided") == [("team", 2)]
+        assert all(one.is_trial for one in (await shop.bill("on-trial", "2031-03")).plans)
+        with pytest.raises(InvalidRequestError, match="has no subscription to 'team'"):
+            await shop.change_subscription("cancelled", "team", quantity=7)
+
+
+async def test_a_scheduled_migration_outlasts_other_changes(business):
+    async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
+        accounts = "quiet", "grows", "stays", "paused"
+        for account in accounts:
+            await shop.subscribe(account, "team", quantity=5)
+        await shop.plans.update(Plan("team", {"api": Allowance(100, per_seat=True)}))
+        await shop.plans.migrate("team")
+        await shop.pause("paused")
+        assert (await shop.plans.migrate("team", version=1, from_version=2)).scheduled == {2: 4}
+        await shop.change_subscription("grows", "team", quantity=6)
+        await shop.cancel("stays"), await shop.withdraw_change("stays")
+        await shop.move_to("04-02 00:00")
+        await shop.resume("paused")
+        assert [await shop.left(one) for one in accounts] == [50, 60, 50, 50]
+
+
+async def test_a_pause_keeps_version_overrides_usage_and_rollover(business):
+    plans = Plan("free", {"api": Allowance(5)}, default=True), Plan("pro", {"api": soft(100)})
+    async with business("03-10 00:00", *plans) as shop:
+        for account in ("a-day", "months", "unused"):
+            await shop.subscribe(account, "pro", overrides={"api": soft(200, rollover=Rollover(months=1))})
+        await shop.use("a-day", 50), await shop.use("months", 50)
+        await shop.plans.update(Plan("pro", {"api": soft(30)}))
+        for account in ("a-day", "months", "unused"):
+            assert [one.state for one in await shop.pause(account)] == ["default", "paused"]
+        assert (await shop.held("a-day"), await shop.left("a-day")) == ([("free", 1)], 5)
+        with pytest.raises(InvalidRequestError, match="subscri"):
+            await shop.plans.delete("pro")
+        await shop.use("a-day", 5)
+        await shop.move_to("03-11 09:00")
+        (found,) = await shop.resume("a-day")
+        assert (found.version, found.started_at.date(), await shop.left("a-day")) == (
+            1,
+            at("03-10").date(),
+            150,
+        )
+        await shop.move_to("08-20 00:00")
+        for account, left in (("months", 350), ("unused", 400)):
+            await shop.resume(account, "pro")
+            assert await shop.left(account) == left
+            assert (await shop.take(account, "calls", left + 1)).over == 1
+            assert await shop.billed(account, "09") == (left, 1)
+
+
+async def test_facts_give_the_same_bills_in_any_order(business):
+    plans = Plan("team", {"api": soft(10, per_seat=True)}), Plan("large", {"api": soft(100, per_seat=True)})
+    async with business("05-20 00:00", *plans) as shop:
+        calls = (
+            lambda name: shop.subscribe(name, "team", quantity=2, when=at("03-01")),
+            lambda name: shop.change_subscription(name, "team", quantity=3, when=at("03-15")),
+            lambda name: shop.subscribe(name, "large", when=at("04-10")),
+            lambda name: shop.cancel(name, when=at("05-05")),
+        )
+        for number, order in enumerate(itertools.permutations(calls)):
+            name = f"account-{number}"
+            await shop.accounts.set_billing(name, day=1, time_zone="UTC", since="2031-03-01")
+            events = ((25, "03-10"), (25, "03-20"), (40, "04-05"), (290, "04-20"), (9, "05-10"))
+            await shop.client.ingest([Event(name, "calls", amount, at(when)) for amount, when in events])
+            for call in order:
+                await call(name)
+            assert [await shop.billed(name, month) for month in ("03", "04", "05")] == [
+                (30, 20),
+                (300, 30),
+                (0, 9),
+            ]
+
+
+async def test_deals_are_dated_back_over_usage_and_a_closed_month(business):
+    plans = (
+        Plan("free", {"api": Allowance(10)}, default=True),
+        Plan("team", {"api": soft(100, per_seat=True)}),
+    )
+    async with business("03-01 00:00", *plans) as shop:
+        await shop.subscribe("seats", "team", quantity=5)
+        await shop.move_to("04-03 09:00")
+        await shop.close_bills("2031-03")
+        await shop.use("was-free", 30, "04-02 12:00")
+        await shop.subscribe("seats", "team", quantity=10, when=at("04-02"))
+        await shop.subscribe("seats", "team", quantity=8, when=at("04-01"))
+        await shop.subscribe("was-free", "team", when=at("04-02"))
+        await shop.subscribe("new", "team", when=at("03-28"))
+        assert [await shop.left(one) for one in ("new", "was-free", "seats")] == [100, 70, 1_000]
+        assert (await shop.entitlement("new", "api")).resets_at == at("04-28")
+        assert [one.quantity for one in (await shop.bill("seats", "2031-04")).plans] == [8, 10]
+        assert [one.quantity for one in (await shop.bill("seats", "2031-03")).plans] == [5]

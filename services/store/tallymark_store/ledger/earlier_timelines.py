@@ -1,0 +1,72 @@
+"""Converts between facts and the timelines of rules 12, which have none (ADR 47). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import astuple, replace
+
+from tallymark_store.ledger.rules.facts import Cancellation, Due, Fact, Migration, Overrides, Quantity, Start
+from tallymark_store.ledger.rules.phases import EARLIER_FIELDS, NO_PLAN, Phase, Timeline, settings_of
+
+
+def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
+    """Return the facts that give a timeline. What is scheduled for the end of the account's month waits for the term's end."""
+    found: list[Fact] = []
+    previous = paid = NO_PLAN
+    for call, phase in enumerate(timeline):
+        if previous.trial_ends_ns and previous.trial_ends_ns <= phase.start_ns:  # no fact is needed for that
+            previous = paid = (
+                replace(previous, trial_ends_ns=0, continues=False) if previous.continues else paid
+            )
+        waits = phase.start_ns == month_end_ns and not any(
+            one.trial_ends_ns for one in timeline[max(call - 1, 0) : call + 1]
+        )
+        due: Due = "term_end" if waits else phase.start_ns
+        if settings_of(phase) != settings_of(previous):
+            found += _facts_between(previous, phase, (call, min(phase.start_ns, now_ns), due, phase.plan))
+        previous, paid = phase, paid if phase.trial_ends_ns else phase
+    return found
+
+
+def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str]) -> Iterator[Fact]:
+    if not phase.plan:
+        yield Cancellation(*head)
+        return
+    is_same_plan, prorates = (
+        previous.plan == phase.plan,
+        bool(phase.prorated) and phase.prorated != previous.prorated,
+    )
+    if phase.is_migration:  # a call of its own, so that no withdrawal of the plan takes it
+        yield Migration(-1 - head[0], *head[1:], phase.version, previous.version if is_same_plan else None)
+        previous = replace(previous, version=phase.version)
+    starts = settings_of(
+        replace(previous, quantity=phase.quantity, overrides=phase.overrides)
+    ) != settings_of(phase)
+    if starts:
+        yield Start(
+            *head,
+            phase.version,
+            source=phase.source,
+            first_month="prorated" if prorates else "whole",
+            trial_ends_ns=phase.trial_ends_ns,
+            continues=phase.continues,
+            shares_allowance=True,
+        )
+    if starts or phase.quantity != previous.quantity:
+        yield Quantity(*head, phase.quantity, prorates)
+    if starts or phase.overrides != previous.overrides:
+        yield Overrides(*head, phase.overrides, prorates)
+
+
+def as_earlier(timeline: Timeline, facts: list[Fact]) -> Timeline:
+    """Return a timeline with only what rules 12 know."""
+    migrations = {(one.plan, one.version) for one in facts if isinstance(one, Migration)}
+    found: list[Phase] = []
+    for phase in timeline:
+        is_migration = (
+            (phase.plan, phase.version) in migrations and bool(found) and found[-1].version != phase.version
+        )
+        earlier = replace(Phase(*astuple(phase)[:EARLIER_FIELDS]), is_migration=is_migration)
+        found.append(earlier if phase.is_derived else phase)
+    return found

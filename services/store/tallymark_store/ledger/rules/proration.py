@@ -1,0 +1,75 @@
+"""Prorates the allowances of the window in which a subscription changes. Pure.
+
+The window keeps its former amount, and gets the difference to the new allowance in proportion to the time left, rounded down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline
+from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
+from tallymark_store.ledger.rules.terms import MONTH, YEAR, Periods
+
+DefaultAt = Callable[
+    [int, int], Included | None
+]  # returns the default allowance of a feature's uid at an instant
+
+
+def prorated_amounts(
+    earlier: Timeline,
+    phase: Phase,
+    periods: Mapping[int, Periods],
+    plans: Plans,
+    default_at: DefaultAt,
+    *,
+    prorates: bool,
+) -> dict[int, int]:
+    """Return by feature the amounts for the window in which a paid phase starts. An unchanged allowance keeps its proration."""
+    previous, found = _last_paid(earlier), {}
+    for uid in sorted(features_of(phase, plans)) if prorates or previous.prorated else ():
+        had, gets = (included_by(one, plans, uid) for one in (previous, phase))
+        assert gets is not None, "the phase has the feature"
+        length = MONTH if gets.every == "month" else YEAR if gets.every == "year" and phase.years_ns else 0
+        if not length or gets.amount == UNLIMITED:
+            continue
+        window = periods[length].at(phase.start_ns)
+        if window.start_ns == phase.start_ns or phase.restarts:
+            had = None
+        elif (
+            had is None
+            and not phase.anchor_ns
+            and plans[phase.plan, phase.version].record.plan.kind == "base"
+        ):
+            had = default_at(uid, phase.start_ns)
+        former = had.amount if had is not None and had.every == gets.every and had.amount != UNLIMITED else 0
+        base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
+        if prorates:
+            left_ns, length_ns = _time_left(phase, window, periods[length].whole_at(phase.start_ns))
+            more = (gets.amount - former) * left_ns // length_ns
+            found[uid] = min(max((former if base is None else base) + more, 0), limits.VALUE_MAX)
+        elif base is not None and gets.amount == former:
+            found[uid] = base
+    return found
+
+
+def _last_paid(earlier: Timeline) -> Phase:
+    """Return the last phase of the paid subscription, also if a trial or a pause has suspended it since."""
+    for phase in reversed(earlier):
+        if phase.paid is None or phase.paid is phase:
+            return phase.paid or NO_PLAN
+    return NO_PLAN
+
+
+def _time_left(phase: Phase, window: Period, whole: Period) -> tuple[int, int]:
+    """Return the time from a phase's start to its window's end, and the length of a whole window.
+
+    A first month that begins on the billing day is whole, whatever the hour.
+    """
+    if window.start_ns < whole.start_ns + DAY_NS and not phase.anchor_ns:
+        whole = window
+    length_ns = whole.end_ns - whole.start_ns
+    return min(window.end_ns - phase.start_ns, length_ns), length_ns

@@ -1,0 +1,372 @@
+"""Derives a subscription's timeline from its facts (ADR 47). Pure.
+
+Time moves from one instant at which something happens to the next. At each of them, in this order:
+
+1. Facts are announced. A withdrawal removes announced facts, and every other fact joins them.
+2. The facts that are due take effect, in the order of their calls.
+3. A trial whose time is over ends.
+4. The subscription gets a new phase, if it has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from tallymark_protocol.messages import FirstMonth
+from tallymark_protocol.model import Allowance, Term
+from tallymark_protocol.periods.boundaries import day_of
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.rules.facts import (
+    Anchoring,
+    Cancellation,
+    ContractEnd,
+    Fact,
+    Migration,
+    Overrides,
+    Pause,
+    Quantity,
+    Resumption,
+    Start,
+    Withdrawal,
+)
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phases_before, settings_of
+from tallymark_store.ledger.rules.plan_grants import Plans
+from tallymark_store.ledger.rules.proration import DefaultAt, prorated_amounts
+from tallymark_store.ledger.rules.terms import MONTH, YEAR, Calendar, Cycle, Periods
+
+
+class Context(NamedTuple):
+    """What a timeline depends on besides its facts."""
+
+    plans: Plans
+    calendar: Calendar
+    default_at: DefaultAt
+
+
+class _Subscription(msgspec.Struct):
+    """A paid subscription, or a trial with the subscription that it may become."""
+
+    plan: str
+    version: int
+    quantity: int = 1
+    overrides: dict[int, Allowance] = {}
+    source: str = ""
+    term: Term | None = None  # None: the plan's
+    anchor_ns: int = 0
+    is_utc: bool = False
+    years_ns: int = 0  # from which its terms count, if they are years
+    trial_starts_ns: int = 0
+    start: Start | None = None  # the last one
+
+
+class _Scheduled(NamedTuple):
+    """A fact that is announced, and not yet in effect."""
+
+    fact: Fact
+    is_of_trial: bool = False  # whether its term is the trial
+    has_named_paid: bool = False  # whether it has named the paid plan when it was announced
+
+
+def timeline_of(facts: Iterable[Fact], context: Context, known: Timeline = (), from_ns: int = 0) -> Timeline:
+    """Return the timeline that follows from some facts. Its phases before `from_ns` are those of `known`."""
+    derivation = Derivation(facts, context, known, from_ns)
+    derivation.run_until(TIME_END_NS)
+    return derivation.phases
+
+
+class Derivation:
+    """A subscription while time moves through its facts. The arguments are those of `timeline_of`.
+
+    Attributes:
+        phases: so far. New ones have no number.
+    """
+
+    def __init__(self, facts: Iterable[Fact], context: Context, known: Timeline, from_ns: int) -> None:
+        self.phases = list(phases_before(known, from_ns))
+        self._context, self._from_ns = context, from_ns
+        self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # the next one last
+        self._scheduled: list[_Scheduled] = []
+        self._migrations: list[Migration] = []  # in effect
+        self._now_ns = -1
+        self._paid: _Subscription | None = None
+        self._trial: _Subscription | None = None
+        self._pause: Pause | None = None
+        self._periods: dict[int, Periods] = {}  # of the paid subscription, by length
+        # What has happened at this instant:
+        self._first_month: FirstMonth = "whole"
+        self._has_ended_contract = False
+
+    def run_until(self, end_ns: int) -> None:
+        """Move through all instants before `end_ns`."""
+        while True:
+            dues = [self._due_ns(one) for one in self._scheduled]
+            following = [*dues, self._trial_ends_ns() or TIME_END_NS]
+            following += [one.announced_ns for one in self._unannounced[-1:]]
+            following += [self._from_ns] * (self._now_ns < self._from_ns)
+            if (time_ns := min(following)) >= end_ns:
+                return
+            self._step(
+                time_ns, [one for one, due_ns in zip(self._scheduled, dues, strict=True) if due_ns == time_ns]
+            )
+
+    def scheduled(self) -> list[tuple[object, ...]]:
+        """Return what is scheduled, without the calls that have made it."""
+        return [(type(one.fact), *astuple(one.fact)[2:]) for one in self._scheduled]
+
+    def _step(self, time_ns: int, due: list[_Scheduled]) -> None:
+        self._now_ns, self._first_month, self._has_ended_contract = time_ns, "whole", False
+        for one in due:  # what happens at this instant can't move them any more
+            self._scheduled[self._scheduled.index(one)] = one._replace(fact=replace(one.fact, due=time_ns))
+        announced = []
+        while self._unannounced and self._unannounced[-1].announced_ns == time_ns:
+            announced.append(self._unannounced.pop())
+        for fact in announced if due else ():  # what is due at this very instant can still be withdrawn
+            if isinstance(fact, Withdrawal):
+                self._announce(fact)
+        for fact in announced:
+            self._announce(fact)
+            self._take_effect()
+        self._take_effect()
+        if self._trial_ends_ns() == time_ns:
+            self._end_trial()
+        if self._paid is not None:
+            self._follow_anchor(self._paid)
+        if time_ns >= self._from_ns:
+            self._add_phase()
+
+    # ------------------------------------------------------------ when a fact is due
+
+    def _due_ns(self, scheduled: _Scheduled) -> int:
+        due = scheduled.fact.due
+        if isinstance(due, int):
+            return due
+        if scheduled.is_of_trial:
+            return self._trial_ends_ns() or self._now_ns
+        length = YEAR if due == "term_end" and self._paid and self._is_yearly(self._paid) else MONTH
+        periods = self._periods.get(length) or Periods(self._context.calendar, MONTH, [Cycle(0, 0)])
+        return periods.paid_until(self._now_ns)
+
+    def _trial_ends_ns(self) -> int:
+        return self._trial.start.trial_ends_ns if self._trial and self._trial.start else 0
+
+    def _is_yearly(self, subscription: _Subscription) -> bool:
+        plan = self._context.plans[subscription.plan, subscription.version].record.plan
+        return (subscription.term or plan.term) == "year"
+
+    # ------------------------------------------------------------ announcing
+
+    def _announce(self, fact: Fact) -> None:
+        names_trial, names_paid = (_names(fact, one) for one in (self._trial, self._paid))
+        has_trial_term = self._trial is not None and fact.due == "term_end"
+        if isinstance(fact, Withdrawal):
+            self._withdraw(fact, self._due_ns(_Scheduled(fact, has_trial_term)))
+        elif isinstance(fact, Cancellation) and has_trial_term:  # each runs to the end of its own term
+            self._scheduled += [_Scheduled(fact, is_of_trial=True)] * names_trial
+            self._scheduled += [_Scheduled(fact, has_named_paid=True)] * names_paid
+        else:
+            is_of_trial = has_trial_term and (names_trial or not names_paid)
+            self._scheduled.append(_Scheduled(fact, is_of_trial, names_paid))
+
+    def _withdraw(self, withdrawal: Withdrawal, from_ns: int) -> None:
+        """Remove the facts that a withdrawal names. A plan takes the other facts of its call with it."""
+        named = [
+            one
+            for one in self._scheduled
+            if one.fact.kind in withdrawal.kinds
+            and withdrawal.plan in {"", one.fact.plan}
+            and not (withdrawal.only_waiting and isinstance(one.fact.due, int))
+            and self._due_ns(one) >= from_ns
+        ]
+        calls = {one.fact.call for one in named if isinstance(one.fact, Start)}
+        self._scheduled = [one for one in self._scheduled if one not in named and one.fact.call not in calls]
+
+    # ------------------------------------------------------------ taking effect
+
+    def _take_effect(self) -> None:
+        while due := [
+            one for one in self._scheduled if one.fact.due == self._now_ns or self._has_lost_trial(one)
+        ]:
+            first = min(due, key=lambda one: one.fact.order)
+            self._scheduled.remove(first)
+            self._apply(first)
+
+    def _has_lost_trial(self, scheduled: _Scheduled) -> bool:
+        return scheduled.is_of_trial and self._trial is None
+
+    def _apply(self, scheduled: _Scheduled) -> None:
+        match fact := scheduled.fact:
+            case Start():
+                self._start(fact)
+            case Quantity() | Overrides():
+                self._change(fact)
+            case Anchoring():
+                for one in filter(None, (self._trial, self._paid)):
+                    one.anchor_ns = one.anchor_ns or fact.anchor_ns
+            case Migration():
+                self._migrations.append(fact)
+                for one in filter(None, (self._trial, self._paid)):
+                    one.version = fact.version if fact.covers(one.plan, one.version) else one.version
+            case Cancellation():
+                self._cancel(scheduled)
+            case ContractEnd():
+                self._trial, self._has_ended_contract = None, True
+                self._end_paid()
+            case Pause() if scheduled.has_named_paid or _names(fact, self._trial) or _names(fact, self._paid):
+                self._pause = fact
+            case Resumption():
+                self._pause = None
+
+    def _start(self, fact: Start) -> None:
+        """Begin a plan. It ends the trial and the pause that earlier calls have begun."""
+        if self._pause is not None and self._pause.order < fact.order:
+            self._pause = None
+        trial = self._trial
+        if self._has_later_trial(fact):
+            trial = None  # the fact changes the paid subscription beneath a later trial
+        else:
+            self._trial = None
+        started = self._started(fact, [one for one in (trial, self._paid) if one is not None])
+        if fact.trial_ends_ns > self._now_ns:
+            started.trial_starts_ns = trial.trial_starts_ns if trial else self._now_ns
+            self._trial = started
+        elif fact.continues or not fact.trial_ends_ns:
+            self._paid = started
+        self._first_month = fact.first_month
+
+    def _started(self, fact: Start, former: list[_Subscription]) -> _Subscription:
+        """Return a subscription with what it keeps of the former ones: their quantity and anchor, and more if the plan stays."""
+        same = next((one for one in former if one.plan == fact.plan), None)
+        found = _Subscription(fact.plan, fact.version) if same is None else replace(same, trial_starts_ns=0)
+        if same is None or not fact.keeps_version:
+            found.version = fact.version
+            for migration in self._migrations:  # of a plan that was scheduled then
+                if fact.order < migration.order and migration.covers(found.plan, found.version):
+                    found.version = migration.version
+        if same is None and former:
+            found.quantity, found.anchor_ns, found.is_utc = (
+                former[0].quantity,
+                former[0].anchor_ns,
+                former[0].is_utc,
+            )
+            found.years_ns = former[-1].years_ns if self._is_yearly(former[-1]) else 0
+        if fact.first_month == "new":
+            found.years_ns = 0
+        if fact.anchor_ns:
+            found.anchor_ns, found.is_utc, found.years_ns = fact.anchor_ns, fact.is_utc, fact.anchor_ns
+        elif same is not None and fact.term == "year" and not self._is_yearly(same):
+            found.years_ns = 0
+        found.source = found.source if fact.source is None else fact.source
+        found.term, found.start = fact.term or found.term, fact
+        return found
+
+    def _change(self, fact: Quantity | Overrides) -> None:
+        """Change the subscription to the fact's plan. A quantity belongs to the group, so it also changes another plan."""
+        changed = self._trial if _names(fact, self._trial) else self._paid or self._trial
+        if changed is None:
+            return
+        if isinstance(fact, Quantity):
+            changed.quantity = fact.quantity
+        elif changed.plan == fact.plan:
+            changed.overrides = fact.overrides
+        if fact.prorates:
+            self._first_month = "prorated"
+
+    def _cancel(self, scheduled: _Scheduled) -> None:
+        """End a trial, the paid subscription, or both, and what earlier calls have scheduled for them."""
+        fact, waits_for_paid = scheduled.fact, scheduled.has_named_paid and not scheduled.is_of_trial
+        has_own_end = any(one.is_of_trial and one.fact.call == fact.call for one in self._scheduled)
+        if _names(fact, self._trial) and not has_own_end and not self._has_later_trial(fact):
+            self._trial = None
+        ends_paid = waits_for_paid or (_names(fact, self._paid) and not scheduled.is_of_trial)
+        if ends_paid:
+            self._end_paid()
+        self._scheduled = [
+            one
+            for one in self._scheduled
+            if one.fact.order >= fact.order
+            or not (ends_paid or fact.plan in {"", one.fact.plan})
+            or isinstance(one.fact, Cancellation)
+        ]
+
+    def _has_later_trial(self, fact: Fact) -> bool:
+        return (
+            self._trial is not None and self._trial.start is not None and fact.order < self._trial.start.order
+        )
+
+    def _end_trial(self) -> None:
+        trial, self._trial = self._trial, None
+        if trial is not None and trial.start is not None and trial.start.continues:
+            self._paid = replace(trial, trial_starts_ns=0)
+            self._first_month = "prorated" if trial.start.first_month == "prorated" else self._first_month
+
+    def _end_paid(self) -> None:
+        self._paid, self._periods = None, {}
+
+    # ------------------------------------------------------------ phases
+
+    def _follow_anchor(self, paid: _Subscription) -> None:
+        """Add a cycle to the paid months and years if their anchor has changed. Years count from when they were first paid for."""
+        calendar, now_ns = self._context.calendar, self._now_ns
+        if not paid.years_ns:
+            paid.years_ns = now_ns if paid.anchor_ns else day_of(now_ns, calendar.zone_at(now_ns)).start_ns
+        for length, anchor_ns in ((MONTH, paid.anchor_ns), (YEAR, paid.years_ns)):
+            cycle = Cycle(now_ns, anchor_ns, paid.is_utc, self._first_month == "new")
+            if length not in self._periods:
+                self._periods[length] = Periods(calendar, length, [cycle])
+            elif cycle[1:3] != self._periods[length].cycles[-1][1:3]:
+                self._periods[length].add(cycle)
+
+    def _add_phase(self) -> None:
+        paid = None if self._paid is None else self._phase_of(self._paid)
+        phase = paid if self._trial is None else self._trial_phase(self._trial, paid)
+        if phase is None:
+            self._pause = None
+            phase = Phase(0, self._now_ns, is_derived=True, is_contract_end=self._has_ended_contract)
+        elif self._pause is not None:
+            phase = Phase(0, self._now_ns, is_derived=True, suspended=phase)
+        if settings_of(phase) == settings_of(self.phases[-1] if self.phases else NO_PLAN):
+            return
+        if phase is paid:
+            prorates, plans, default_at = (
+                self._first_month == "prorated",
+                self._context.plans,
+                self._context.default_at,
+            )
+            amounts = prorated_amounts(
+                self.phases, phase, self._periods, plans, default_at, prorates=prorates
+            )
+            phase = replace(phase, prorated=amounts)
+        self.phases.append(phase)
+
+    def _phase_of(self, subscription: _Subscription) -> Phase:
+        return Phase(
+            0,
+            self._now_ns,
+            subscription.plan,
+            subscription.version,
+            subscription.quantity,
+            subscription.overrides,
+            source=subscription.source,
+            is_derived=True,
+            anchor_ns=subscription.anchor_ns,
+            is_utc=subscription.is_utc,
+            years_ns=(subscription.years_ns or self._trial_ends_ns()) if self._is_yearly(subscription) else 0,
+            restarts=self._first_month == "new",
+        )
+
+    def _trial_phase(self, trial: _Subscription, paid: Phase | None) -> Phase:
+        assert trial.start is not None, "a fact has begun the trial"
+        phase = replace(
+            self._phase_of(trial), trial_ends_ns=trial.start.trial_ends_ns, continues=trial.start.continues
+        )
+        if trial.start.shares_allowance:
+            return phase
+        return replace(phase, trial_starts_ns=trial.trial_starts_ns, suspended=paid)
+
+
+def _names(fact: Fact, subscription: _Subscription | None) -> bool:
+    return subscription is not None and fact.plan in {"", subscription.plan}
