@@ -15,7 +15,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     feature_rows       the features as rows for the core; `draw_tables` holds what events cost
     windows            the windows of a grant at an instant; `balances` computes what is left in them
     grant_events       events that create grants
-    subscriptions      each account's plans over time; `plan_grants` derives grants from them, and `plan_rows` keeps their rows
+    subscriptions      each account's facts and timelines; `plan_rows` keeps the rows of their grants, and `earlier_timelines` has those without facts
     versions           rates and default allowances by event time; `account_grants` does the same for an account's grants, using `notes`
     usage_rows         the cost of events by interval; `replay` recounts them, starting from the balances in `openings`
     outlines           what the core needs besides the rows of grants to find the intervals of late events
