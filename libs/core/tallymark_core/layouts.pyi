@@ -673,6 +673,13 @@ class Outline:
     IS_WHOLE: int
     WORDS: int
 
+class Tranche:
+    UNTIL: int
+    EXPIRES_NS: int
+    SENIORITY: int
+    IS_LAST: int
+    WORDS: int
+
 class LedgerCounters:
     GRANTS: int
     CHANGES: int
@@ -687,6 +694,7 @@ class LedgerCounters:
     NEED_SOURCE: int
     HAS_STALE: int
     HAS_TERMS: int
+    NEEDS_TRANCHES: int
     WORDS: int
 
 class ChangeHints:

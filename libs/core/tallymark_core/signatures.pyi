@@ -399,6 +399,23 @@ class Signatures:
         append_ns: int,
         /,
     ) -> bool: ...
+    def find_changes(
+        self, ledger: Pointer, account: int, feature: int, offset: int, append_ns: int, instants: Pointer, /
+    ) -> bool: ...
+    def cost_of_events(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        verdicts: Pointer,
+        first: int,
+        last: int,
+        append_ns: int,
+        slots: Pointer,
+        account: int,
+        feature: int,
+        ledger: Pointer,
+        /,
+    ) -> int: ...
     def meets_stale(self, data: Pointer, columns: Pointer, features: Pointer, ledger: Pointer, /) -> bool: ...
     def make_stale(self, ledger: Pointer, firsts: Pointer, done: int, count: int, offset: int, /) -> int: ...
     def add_default(self, ledger: Pointer, account: int, feature: int, offset: int, /) -> int: ...

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import random
 
 import pytest
 
@@ -20,9 +21,12 @@ from tallymark import (
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
+from tallymark_store.ledger.replay import replay
 
 pytestmark = pytest.mark.ci
 
@@ -76,6 +80,140 @@ async def site(tmp_path):
     await found.client.plans.create(Plan("rolling", {"api": Allowance(100, rollover=Rollover())}))
     yield found
     await found.stop()
+
+
+# ---------------------------------------------------------------- the order of grants
+
+
+async def test_an_add_on_that_lapses_is_used_before_a_plan_that_rolls_over(site):
+    await site.client.plans.create(Plan("boost", {"api": Allowance(40)}, kind="add_on"))
+    orders = {"acme": ("rolling", "boost"), "globex": ("boost", "rolling"), "late": ("rolling", "boost")}
+    for account, plans in orders.items():
+        for plan in plans:
+            await site.client.subscribe(account, plan)
+    for account in ("acme", "globex"):
+        await site.use(65, account=account)
+    await site.go_to(6, 3)
+    await site.use(65, at(5, 20), "late")
+    assert [(await site.client.entitlement(one, "api")).rolled_over for one in orders] == [75] * 3
+
+
+async def test_credits_are_used_between_the_parts_of_a_plan_that_expire_before_and_after_them(site):
+    await site.client.plans.create(
+        Plan("capped", {"api": Allowance(100, rollover=Rollover(max=30, months=2))})
+    )
+    await site.client.subscribe("acme", "capped")
+    await site.client.grant("acme", "api", 10, expires_at=at(7, 15))
+    await site.client.grant("acme", "api", 1_000)
+    await site.use(85)  # the 70 that can't roll over, the credits that expire, and 5 of the 30
+    await site.go_to(7, 20)
+    assert (await site.client.entitlement("acme", "api")).left == 1_000 + 100 + 30
+    await site.use(5, at(6, 9))
+    await site.use(100, at(6, 10))  # May's 25, June's 70 that can't roll over, and 10 more
+    assert (await site.client.entitlement("acme", "api")).rolled_over == 20
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_a_recount_finds_what_the_core_has_drawn(site, seed):
+    rng, client = random.Random(seed), site.client
+    for code, kind in (("one", "base"), ("two", "base"), ("more", "add_on"), ("most", "add_on")):
+        rollover = Rollover(rng.choice([None, 15, 60]), rng.choice([None, 1, 3]))
+        allowance = Allowance(rng.choice([10, 40]), rollover=rng.choice([None, rollover, rollover]))
+        await client.plans.create(Plan(code, {"api": allowance}, kind=kind))
+    for plan in rng.sample(["one", "more", "most"], 3):
+        await client.subscribe("acme", plan)
+    for _ in range(25):
+        now = await client.advance_clock(days=rng.choice([0, 0, 1, 20]))
+        if rng.random() < 0.15:
+            await client.grant("acme", "api", 12, expires_at=now + dt.timedelta(days=rng.randint(1, 120)))
+        elif rng.random() < 0.15:
+            await client.subscribe("acme", rng.choice(["one", "two"]), when="now")
+        await site.use(rng.randint(1, 30))
+        ledger = site.ledger
+        account, now_ns = ledger.tables.grants["account"].item(0), to_ns(await client.advance_clock())
+        drawn = {one.offset: (one.used, one.beyond) for one in ledger.balances(account, 0, now_ns)}
+        recount = replay(ledger, account, 0, now_ns, 0).recount
+        assert (recount.months, recount.postings) == ([], [])
+        for grant in recount.grants:
+            assert drawn[grant.grant] == tuple(
+                map(int128.from_bytes, (grant.present.used, grant.present.beyond))
+            )
+
+
+# ---------------------------------------------------------------- reservations that outlast an amount
+
+
+async def test_a_reservation_draws_on_a_plan_or_credits_that_have_ended_since(site):
+    client, accounts = site.client, ("leaves", "prepaid", "stays", "rolls", "shrinks")
+    await client.plans.create(Plan("small", {"api": Allowance(10)}))
+    for account, plan in (
+        ("leaves", "plain"),
+        ("stays", "plain"),
+        ("rolls", "rolling"),
+        ("shrinks", "plain"),
+    ):
+        await client.subscribe(account, plan)
+    await client.cancel("leaves")
+    await client.subscribe("shrinks", "small", when=at(5, 31, 23, 55))
+    await client.grant("prepaid", "api", 100, expires_at=at(6, 1))
+    await site.go_to(5, 31, 23, 50)
+    for account in accounts:
+        await client.hold(account, "api", 60, id="job", seconds=3_600)
+    await site.go_to(6, 1, 0, 10)
+    assert not await client.take("stays", "calls", 41, timestamp=at(5, 20))
+    for account in accounts:
+        await client.settle(account, "api", "job", {"calls": 70})
+    assert [await site.month(6, one) for one in accounts] == [(60, 10), (60, 10), (70, 0), (70, 0), (70, 0)]
+    assert [await site.month(5, one) for one in accounts] == [(0, 0)] * 5
+    assert [await site.left(one) for one in accounts] == [0, 0, 90, 130, 0]
+
+
+async def test_settled_usage_gets_only_what_was_left_and_follows_late_events_and_voids(site):
+    await site.client.subscribe("acme", "plain")
+    await site.go_to(5, 31, 23, 50)
+    await site.client.hold("acme", "api", 60, id="job", seconds=3_600)
+    await site.go_to(6, 1, 0, 10)
+    await site.use(7)
+    await site.client.settle("acme", "api", "job", {"calls": 50})
+    await site.use(3)
+    assert await site.left() == 90
+    await site.use(80, at(5, 2))
+    assert (await site.left(), await site.month(5), await site.month(6)) == (60, (80, 0), (60, 0))
+    (settled,) = [
+        one
+        async for one in site.client.list_events("acme", at(6, 1), at(7, 1), metric_code="calls")
+        if one.value == 50
+    ]
+    await site.client.void("acme", "calls", id=settled.id)
+    assert (await site.left(), await site.month(6)) == (90, (10, 0))
+
+
+async def test_a_queued_settlement_counts_by_its_time_after_an_outage_longer_than_the_reservation(site):
+    times = {"in-time": at(6, 1, 0, 2), "too-late": at(6, 1, 0, 40)}
+    for account in times:
+        await site.client.grant(account, "api", 100, expires_at=at(6, 1))
+    await site.go_to(5, 31, 23, 50)
+    for account in times:
+        await site.client.hold(account, "api", 60, id="job", seconds=1_200)
+    await site.go_to(6, 2)
+    for account in times:
+        await site.use(1, account=account)
+    await site.stop()
+    await site.start()
+    for account, time in times.items():
+        await site.client.settle(account, "api", "job", {"calls": 50}, timestamp=time)
+    await site.stop()
+    await site.start()
+    await site.use(1, at(5, 2), "in-time")
+    assert [await site.month(6, account) for account in times] == [(50, 1), (0, 51)]
+
+
+async def test_a_reservation_that_outlasts_nothing_leaves_no_note(site):
+    await site.client.subscribe("acme", "plain")
+    await site.client.hold("acme", "api", 60, id="job")
+    await site.client.grant("acme", "api", 5)
+    await site.client.settle("acme", "api", "job", {"calls": 50})
+    assert (site.ledger.notes.all, await site.left()) == ([], 55)
 
 
 # ---------------------------------------------------------------- no answer from a provisional balance

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import calendar
 import datetime as dt
+from collections import Counter
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import partial
@@ -222,14 +223,13 @@ class Replay:
         )
         if any(self._grants[place].every and place not in {default, *add_ons} for place in own):
             own = [place for place in own if place != default]
-        # Only a recurring grant ends together with another one.
-        return sorted(
-            own,
-            key=lambda place: (
-                self._end(place, time),
-                FIRST if place == default or not self._grants[place].every else self._grants[place].starts,
-            ),
-        )
+        return sorted(own, key=lambda place: (self._end(place, time), self._seniority(place)))
+
+    def _seniority(self, place: int) -> tuple[int, str, dt.datetime]:
+        grant = self._grants[place]
+        if place in self._pools:
+            return 1, self._pools[place].group, FIRST
+        return (0 if place in self._defaults.values() else 2), "", grant.starts if grant.every else FIRST
 
     def _drawn(self, places: list[int], span: Span) -> int:
         return sum(
@@ -251,21 +251,26 @@ class Replay:
 
     def left(self, place: int, time: dt.datetime) -> int:
         """Return what a grant has left."""
+        return sum(amount for _, amount in self._parts(place, time))
+
+    def _parts(self, place: int, time: dt.datetime) -> list[tuple[dt.datetime, int]]:
+        """Return what a grant has left, by when it would expire."""
+        end = self._end(place, time)
         if (pool := self._pools.get(place)) is None:
-            return max(self._grants[place].amount - self._used.get((place, self._end(place, time)), 0), 0)
-        month_of, used = (
-            partial(self._facts.month, self._grants[place].account),
-            partial(self._used_of_pool, place),
-        )
-        month, default = month_of(time), 0 if pool.group else self._facts.default
-        return max(
-            pool.own(month, time, default) + pool.carried(month, month_of, used, default) - used(month), 0
-        )
+            return [(end, max(self._grants[place].amount - self._used.get((place, end), 0), 0))]
+        month_of = partial(self._facts.month, self._grants[place].account)
+        used, default = partial(self._used_of_pool, place), 0 if pool.group else self._facts.default
+        units, parts = Counter(pool.units(month_of(time), time, month_of, used, default)), []
+        for months in range(max(units, default=0) + 1):
+            parts.append((end, units[months]))
+            end = month_of(end)[1]
+        return parts
 
     def draw(self, account: str, time: dt.datetime, cost: int) -> int:
-        """Draw a cost, and return what no grant has covered."""
-        for place in self.usable(account, time):
-            share, key = min(cost, self.left(place, time)), (place, self._end(place, time))
+        """Draw a cost from what expires first, and return what no grant has covered."""
+        parts = [(*part, place) for place in self.usable(account, time) for part in self._parts(place, time)]
+        for _, left, place in sorted(parts, key=lambda part: part[0]):
+            share, key = min(cost, left), (place, self._end(place, time))
             self._used[key] = self._used.get(key, 0) + share
             self._draws.append((place, time, share))
             cost -= share

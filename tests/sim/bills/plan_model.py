@@ -76,25 +76,28 @@ class Pool:
                 whole = term.amount
         return amount
 
-    def carried(
-        self, month: Span, month_of: Callable[[dt.datetime], Span], used: Callable[[Span], int], default: int
-    ) -> int:
-        """Return what earlier months have left to a month."""
-        units: list[int] = []  # for each carried unit, the number of the last month in which it can be used
-        earlier, number = month_of(self.starts), 0
-        while earlier != month:
-            term = term_at(self.terms, earlier[1] - TICK)
-            fresh = [None] * self.own(earlier, earlier[1] - TICK, default)
-            left = [*sorted(units), *fresh][used(earlier) :]
-            units = sorted(
-                last
-                for last in (number + term.version.months if one is None else one for one in left)
-                if last > number
-            )
+    def units(
+        self,
+        month: Span,
+        time: dt.datetime,
+        month_of: Callable[[dt.datetime], Span],
+        used: Callable[[Span], int],
+        default: int,
+    ) -> list[int]:
+        """Return for each unit that a month has left how many further months it would last, the fewest first."""
+        carried: list[int] = []
+        earlier = month_of(self.starts)
+        while True:
+            instant = time if earlier == month else earlier[1] - TICK
+            term = term_at(self.terms, instant)
+            units = sorted([*carried, *[term.version.months] * self.own(earlier, instant, default)])
             if term.version.months:
-                units = units[max(len(units) - term.version.cap * term.quantity, 0) :]
-            earlier, number = month_of(earlier[1]), number + 1
-        return len(units)
+                lapsing = max(len(units) - term.version.cap * term.quantity, 0)
+                units[:lapsing] = [0] * lapsing
+            units = units[used(earlier) :]
+            if earlier == month:
+                return units if self.expires > month[1] else [0] * len(units)
+            carried, earlier = [one - 1 for one in units if one], month_of(earlier[1])
 
 
 def pools_of(group: str, terms: list[Term]) -> list[Pool]:

@@ -125,9 +125,10 @@ void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *
 
 /* The grants that an event may draw on. */
 typedef struct {
-    int64_t first;    /* of the chain; -1: the account has no grant, and needs none */
-    int64_t own;      /* the default allowance; -1 where there is none, or a grant has taken its place */
-    int64_t in_force; /* the instant at which grants have to be in force */
+    int64_t first;     /* of the chain; -1: the account has no grant, and needs none */
+    int64_t own;       /* the default allowance; -1 where there is none, or a grant has taken its place */
+    int64_t in_force;  /* the instant at which grants have to be in force */
+    bool has_tranches; /* whether plan grants are drawn on by their tranches */
 } chain;
 
 static bool needs_window(const tm_ledger *ledger, int64_t row) {
@@ -170,8 +171,8 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
 static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) {
     const tm_feature *feature = &ledger->features[event->feature];
     int64_t now = event->append_ns, own = -1, length = 0;
-    *found =
-        (chain){tm_first_grant(ledger, event->account, event->feature), -1, feature->has_books ? event->time : now};
+    *found = (chain){
+        tm_first_grant(ledger, event->account, event->feature), -1, feature->has_books ? event->time : now, false};
     bool was_replaced = false, is_replaced = false;
     for (int64_t row = found->first; row >= 0; row = next_grant(ledger, row), length++) {
         const tm_grant *grant = &ledger->grants[row];
@@ -203,8 +204,10 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
 typedef struct {
     int64_t row;    /* -1: there is no such grant */
     tm_use *window; /* NULL: the window isn't remembered */
-    int64_t amount;
+    int64_t amount; /* with tranches, the usage at which the first tranche that has something left is used up */
     int64_t end;
+    int64_t expires; /* of that tranche */
+    int64_t seniority;
 } source;
 
 static inline bool applies(const tm_grant *grant, int64_t row, chain grants) {
@@ -213,20 +216,58 @@ static inline bool applies(const tm_grant *grant, int64_t row, chain grants) {
 
 static source source_of(const tm_ledger *ledger, int64_t row, int64_t time) {
     tm_grant *grant = &ledger->grants[row];
-    if (time >= grant->window_start)
-        return (source){row, &grant->present, amount_of(ledger, grant), min_i64(grant->window_end, grant->expires_ns)};
+    if (time >= grant->window_start) {
+        int64_t end = min_i64(grant->window_end, grant->expires_ns);
+        return (source){row, &grant->present, amount_of(ledger, grant), end, end, grant->starts_ns};
+    }
     tm_annex *annex = &ledger->annexes[row];
-    if (time >= grant->window_start - annex->past_ns)
-        return (source){row, &annex->past, annex->past_amount, grant->window_start};
-    return (source){row, NULL, amount_of(ledger, grant), 0};
+    int64_t end = grant->window_start;
+    if (time >= end - annex->past_ns)
+        return (source){row, &annex->past, annex->past_amount, end, end, grant->starts_ns};
+    return (source){.row = row, .amount = amount_of(ledger, grant)};
 }
 
-/* Grants are drawn on in this order: the soonest end of a window or expiry first, then the oldest. */
+static inline bool is_in_tranches(const tm_ledger *ledger, int64_t row) {
+    return ledger->grants[row].every & EVERY_PLAN && ledger->grants[row].window_start >= ledger->tranches_ns;
+}
+
+/* Have an event of the running interval draw by tranches, if it has several grants. Return false if some lack. */
+static bool find_tranches(const tm_ledger *ledger, const use *event, chain *grants) {
+    int64_t count = 0;
+    bool lacks_tranches = false;
+    for (int64_t row = grants->first; row >= 0; row = next_grant(ledger, row)) {
+        if (!applies(&ledger->grants[row], row, *grants)) continue;
+        count++;
+        lacks_tranches |=
+            is_in_tranches(ledger, row) && (row >= ledger->tranche_start_count || !ledger->tranche_starts[row]);
+    }
+    grants->has_tranches = count > 1;
+    if (!grants->has_tranches || !lacks_tranches) return true;
+    ledger->counters->need = grants->first;
+    ledger->counters->need_ns = event->time;
+    ledger->counters->needs_tranches = 1;
+    return false;
+}
+
+static void narrow_to_tranche(const tm_ledger *ledger, source *one) {
+    const tm_tranche *tranche = &ledger->tranches[ledger->tranche_starts[one->row] - 1];
+    while (!tranche->is_last && to_wide(one->window->used) >= tranche->until) tranche++;
+    if (!tranche->is_last) one->amount = min_i64(one->amount, tranche->until);
+    one->expires = tranche->expires_ns;
+    one->seniority = tranche->seniority;
+}
+
+/* Compare grants by `draw_order.Rank`. */
+static bool ranks_before(const tm_ledger *ledger, source one, source other) {
+    if (one.end != other.end) return one.end < other.end;
+    if (one.seniority != other.seniority) return one.seniority < other.seniority;
+    return ledger->grants[one.row].offset < ledger->grants[other.row].offset;
+}
+
+/* Grants are drawn on in the order of `draw_order.shares_of`. */
 static bool is_before(const tm_ledger *ledger, source one, source other) {
     if (other.row < 0) return true;
-    const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
-    if (one.end != other.end) return one.end < other.end;
-    return a->starts_ns != b->starts_ns ? a->starts_ns < b->starts_ns : a->offset < b->offset;
+    return one.expires != other.expires ? one.expires < other.expires : ranks_before(ledger, one, other);
 }
 
 /* With books, overage stays with a recurring grant rather than another, and then with a soft one: so it ends with the plan's window. */
@@ -238,7 +279,7 @@ static bool keeps_overage_before(const tm_ledger *ledger, source one, source oth
         bool is_soft = overage_max_of(ledger, a) != 0;
         if (is_soft != (overage_max_of(ledger, b) != 0)) return is_soft;
     }
-    return is_before(ledger, one, other);
+    return ranks_before(ledger, one, other);
 }
 
 /* Use up grants, the first one first, and return the rest of a cost. `month` gets the prepaid part, unless it is NULL. */
@@ -249,6 +290,7 @@ static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide c
             if (!applies(&ledger->grants[row], row, grants)) continue;
             source one = source_of(ledger, row, event->time);
             if (!one.window) continue;
+            if (grants.has_tranches && is_in_tranches(ledger, row)) narrow_to_tranche(ledger, &one);
             if (keeps_overage_before(ledger, one, keeper)) keeper = one;
             if (left_of(one.amount, one.window) > 0 && is_before(ledger, one, next)) next = one;
         }
@@ -327,18 +369,19 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
     }
     bool is_running = month_row >= 0 && event->time >= since;
+    bool is_stale = ledger->annexes[grants.first].history.is_stale;
+    if (is_running && !is_stale && !find_tranches(ledger, event, &grants)) return false;
     int64_t row =
         is_running ? running_usage(ledger, event, grants.first, since) : usage_of(ledger, event, grants.first);
     if (row < 0) return false;
     note_amount(ledger, event, grants.own);
-    bool is_stale = ledger->annexes[grants.first].history.is_stale;
     bool has_marks = ledger->features[event->feature].marks != 0;
     if (has_marks) review_book(ledger, event, grants.first, true);
     if (!is_running || is_stale) {
         add_to_usage(ledger, event, row, 0);
         if (event->is_staged) return true;
         make_stale(ledger, event->offset, grants.first);
-        draw(ledger, event, grants, event->cost, NULL); /* so that nobody takes what the event has used */
+        draw(ledger, event, grants, event->cost, NULL); /* provisionally, for alerts */
         return true;
     }
     wide over = draw(ledger, event, grants, event->cost, NULL);
@@ -401,6 +444,17 @@ bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int
     if (row < 0) return false;
     add_to_usage(ledger, &event, row, 0);
     make_stale(ledger, offset, grants.first);
+    return true;
+}
+
+bool tm_find_changes(
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset, int64_t append_ns, int64_t *instants) {
+    use event = {offset, append_ns, append_ns, account, feature, 0, offset, 0, false, NULL};
+    chain grants;
+    if (!find_chain(ledger, &event, &grants)) return false;
+    standing found = standing_of(ledger, grants.first, account, feature, append_ns);
+    instants[0] = last_change(ledger, &event, grants);
+    instants[1] = min_i64(found.resets, found.turns);
     return true;
 }
 
@@ -471,6 +525,18 @@ bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, in
         .is_staged = newest->is_staged,
     };
     return true;
+}
+
+int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
+    int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature, const tm_ledger *ledger) {
+    int64_t cost = 0;
+    for (int64_t i = first; i < last; i++) {
+        use event;
+        if (verdicts && verdicts[i] != ACCEPTED) continue;
+        if (!use_of(data, columns, i, 0, append_ns, slots, ledger, &event)) continue;
+        if (event.account == account && event.feature == feature && event.cost > 0) cost = clamped(cost + event.cost);
+    }
+    return cost;
 }
 
 int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,

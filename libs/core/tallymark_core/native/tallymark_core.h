@@ -1028,6 +1028,14 @@ typedef struct {
     int64_t is_whole;  /* whether these are all terms, also those of the rows and the feature */
 } tm_outline;
 
+/* Units of a plan grant's window that expire together (`rules/draw_order.py`). */
+typedef struct {
+    int64_t until; /* the window's usage at which they are used up */
+    int64_t expires_ns;
+    int64_t seniority; /* of the grant */
+    int64_t is_last;   /* of the grant's tranches, which follow each other by their expiry */
+} tm_tranche;
+
 typedef struct {
     int64_t grants;  /* rows in use, as in the next fields */
     int64_t changes; /* by records that aren't committed */
@@ -1039,9 +1047,10 @@ typedef struct {
     int64_t due_ns;  /* no book is due earlier */
     int64_t usages;  /* rows in use, as in the next field */
     int64_t usage_changes;
-    int64_t need_source; /* terms are needed for a usage row of this source, in place of a month; -1: none */
-    int64_t has_stale;   /* whether some account may be due for a recount; the leader clears it */
-    int64_t has_terms;   /* whether the ledger's fields from `terms` on are up to date */
+    int64_t need_source;    /* terms are needed for a usage row of this source, in place of a month; -1: none */
+    int64_t has_stale;      /* whether some account may be due for a recount; the leader clears it */
+    int64_t has_terms;      /* whether the ledger's fields from `terms` on are up to date */
+    int64_t needs_tranches; /* whether the chain `need` lacks the tranches of its grants in force at `need_ns` */
 } tm_ledger_counters;
 
 #define CHANGE_HINTS 4096
@@ -1087,6 +1096,10 @@ typedef struct {
     int64_t outlined_account_count;
     const uint64_t *partial_loads; /* rising; the sources that count only for some periods */
     int64_t partial_load_count;
+    const tm_tranche *tranches;
+    const int64_t *tranche_starts; /* by a grant's row: its first tranche, plus one; 0: Python has yet to give them */
+    int64_t tranche_start_count;
+    int64_t tranches_ns; /* the windows of plan grants have tranches if they start at this instant or later */
 } tm_ledger;
 
 /* ---------------------------------------------------------------- caps */
@@ -1249,6 +1262,14 @@ TM_QUICK bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t fe
 /* Add a cost, which may be below 0, to an account's usage rows, and make its recount due. Return as `tm_draw_cost` does. */
 TM_QUICK bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost,
     int64_t time, int64_t offset, int64_t append_ns);
+/* Renew an account's windows. Write when one of its grants or windows has changed last, and when the next one will.
+ * Return as `tm_draw_cost` does. */
+TM_QUICK bool tm_find_changes(
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset, int64_t append_ns, int64_t *instants);
+/* Return what an account's accepted events [first, last) of a payload use of a feature, up to INT64_MAX. */
+TM_LONG int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t first, int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature,
+    const tm_ledger *ledger);
 /* Return whether an event of a payload is of a chain whose recount is due. `features` go by the payload's metrics; -1: none. */
 TM_QUICK bool tm_meets_stale(
     const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger);

@@ -111,7 +111,7 @@ class AccountGrants:
         if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
             for load in set(ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()):
                 instants.update(self.load_spans(load))
-        self.instants = sorted(instants)
+        self.instants = sorted(instants.union(ledger.notes.settled_instants(account, place)))
         grants, self.opening_months = ledger.openings.of(account, place)
         self._opened = self._open(grants)
 

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from tallymark_protocol.chunks.layout import CHUNK_ENTRY
-from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS, parse_properties
+from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS
 from tallymark_protocol.chunks.single_events import read_event
-from tallymark_protocol.definitions.features import ended_by
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK
-from tallymark_store.ledger import draws, grant_changes, voids
+from tallymark_store.ledger import draws, grant_changes, settlements, voids
 from tallymark_store.ledger.arrays import Bytes, Ints
-from tallymark_store.ledger.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.postings import PRODUCER
 
 if TYPE_CHECKING:
@@ -57,8 +54,13 @@ def take_batch(
         if has_grants
         else None
     )
+    settled = []
+    if has_draws and found is not None and ledger.reservations:
+        for one in settlements.settlements_in(ledger, data, columns, found, append_ns):
+            settlements.note_if_ended(ledger, one, data, columns, slots, verdicts, base_offset, append_ns)
+            if one.held.properties:
+                settled.append((one.first, one.end, one.held.properties))
     if has_draws and ledger.caps is not None:
-        settled = _settled(ledger, data, columns, found) if found is not None and ledger.reservations else ()
         ledger.caps.count(data, columns, slots, verdicts, base_offset, append_ns, settled)
     done = 0
     if found is not None:
@@ -81,19 +83,3 @@ def take_batch(
         draws.draw(
             ledger, data, columns, slots, verdicts, kept, done, int(columns[C_EVENTS]), base_offset, append_ns
         )
-
-
-def _settled(
-    ledger: Ledger, data: Bytes, columns: Ints, found: GrantEvents
-) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the ranges of a payload's events that settle a reservation with properties, each with these properties."""
-    first = -1
-    for at in np.flatnonzero(found.pattern_of < 0).tolist():
-        position, place = int(found.events[at]), int(found.places[at])
-        event = read_event(data, columns, position)
-        properties = parse_properties(event.properties)
-        if first >= 0 and (ended := ended_by(properties)):
-            key = key_of(event.account, ledger.features[place].uid, ended).tobytes()
-            if (held := ledger.reservations.of(event.account, place).get(key)) and held.properties:
-                yield first, position, held.properties
-        first = position if "used" in properties else -1

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_store.ledger.arrays import Bytes, Ints
+from tallymark_store.ledger.offers import serve_tranches
 from tallymark_store.ledger.plan_rows import PlanRows
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.versions import Charge
@@ -85,7 +86,7 @@ def review(
 
 
 def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
-    """Make the window, the month, the terms or the room for which the core has stopped."""
+    """Make the window, the month, the terms, the tranches or the room for which the core has stopped."""
     tables = ledger.tables
     counters = tables.counters
     row, time_ns = counters.item(LedgerCounters.NEED), counters.item(LedgerCounters.NEED_NS)
@@ -93,6 +94,9 @@ def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
     counters[LedgerCounters.NEED] = counters[LedgerCounters.NEED_SOURCE] = -1
     if row < 0:
         tables.enlarge()
+    elif counters.item(LedgerCounters.NEEDS_TRANCHES):
+        counters[LedgerCounters.NEEDS_TRANCHES] = 0
+        serve_tranches(ledger, row, time_ns)
     elif source >= 0:
         ledger.outlines.serve(row)
     elif time_ns < 0:

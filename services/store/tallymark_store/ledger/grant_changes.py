@@ -8,14 +8,13 @@ from typing import TYPE_CHECKING, Final
 from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
-from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
 from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, terms_of
 from tallymark_store.ledger import draws
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.notes import FormerTerms, Revised, revised_amount
-from tallymark_store.ledger.reservations import Held
+from tallymark_store.ledger.settlements import held_by
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -72,13 +71,8 @@ def take_other(
         ledger.reservations.put(offset, event.account, place, key, None)
     elif hold := hold_of(properties):
         key = key_of(event.account, record.uid, event.id).tobytes()
-        ledger.reservations.put(
-            offset,
-            event.account,
-            place,
-            key,
-            Held(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items())),
-        )
+        held = held_by(ledger, hold, event.account, place, offset, append_ns)
+        ledger.reservations.put(offset, event.account, place, key, held)
     elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
         row = ledger.find(event.account, place, key_of(event.account, record.uid, terms.changes))
         if row >= 0:

@@ -62,8 +62,16 @@ class Rollover(_Note, frozen=True, tag="rollover"):
     carried: Carried
 
 
-Note = FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
-N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth)
+class Settled(_Note, frozen=True, tag="settled"):
+    """A reservation was settled after the end of something that it had reserved (`reserved_usage`)."""
+
+    made_ns: int  # when the reservation was made
+    used_ns: int  # the event time of its usage
+    amount: int  # reserved and used
+
+
+Note = Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
+N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled)
 
 
 def revised_amount(amount: int, difference: int) -> int:
@@ -96,6 +104,10 @@ class Notes:
     def of(self, account: int, place: int, kind: type[N]) -> list[N]:
         """Return an account's notes of one kind about a feature, the oldest first."""
         return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
+
+    def settled_instants(self, account: int, place: int) -> list[int]:
+        """Return the bounds that make the instant of each `Settled` an interval."""
+        return [one.used_ns + after for one in self.of(account, place, Settled) for after in (0, 1)]
 
     def carried(self, account: int, place: int, grant: int) -> Carried:
         """Return what the latest `Rollover` of a grant has."""

@@ -16,11 +16,12 @@ import msgspec
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.account_grants import DEFAULT, AccountGrants, Counter, Source, is_payable
-from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.notes import SealedMonth, Settled
+from tallymark_store.ledger.offers import Offers
 from tallymark_store.ledger.overage_changes import OverageChanges, with_posted
 from tallymark_store.ledger.records import (
     AccountRecount,
@@ -30,6 +31,7 @@ from tallymark_store.ledger.records import (
     RowUse,
     WindowUse,
 )
+from tallymark_store.ledger.reserved_usage import ReservedUsage
 from tallymark_store.ledger.tables import number_of
 from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
 from tallymark_store.ledger.versions import BEFORE_BOOKS, OWN, UNMEASURED
@@ -115,6 +117,8 @@ class _Replayer:
         self._ledger, self._account, self._place = ledger, account, place
         self._first = next(ledger.tables.chain(account, place))
         self._terms = AccountGrants(ledger, account, place)
+        plans = [source.plan for source in self._terms.sources if source.plan is not None]
+        self._offers = Offers(ledger, account, place, plans)
         self._stored = usage_rows(ledger.tables, self._first)
         self._gives_up = gives_up
         self._spans: dict[int, list[int]] = {
@@ -176,14 +180,17 @@ class _Replayer:
         rows = _netted([*self._stored, *measured, *self._earlier_events()])
         for source in {row.source for row in rows} - self._spans.keys():
             self._spans[source] = self._terms.load_spans(source)
+        notes = self._ledger.notes.of(self._account, self._place, Settled)
+        settled = ReservedUsage(notes, rows, self._terms, self._offers)
         month, first = Period(0, 0), 0
         while first < len(rows):
             time_ns = rows[first].start_ns
+            settled.draw_until(time_ns)
             month = month if time_ns < month.end_ns else self._terms.month_at(time_ns)
             interval, end = self._terms.interval_at(time_ns, month), first
             while end < len(rows) and rows[end].start_ns < interval.end_ns:
                 end += 1
-            self._replay_interval(rows[first:end], interval, month)
+            self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
             first = end
 
     def _earlier_events(self) -> list[UsageRow]:
@@ -197,7 +204,13 @@ class _Replayer:
 
     # ------------------------------------------------------------ drawing
 
-    def _replay_interval(self, rows: Sequence[UsageRow], interval: Period, period: Period) -> None:
+    def _replay_interval(
+        self,
+        rows: Sequence[UsageRow],
+        interval: Period,
+        period: Period,
+        reserved: Sequence[tuple[Source, int]],
+    ) -> None:
         time_ns, sources, over, withheld = rows[0].start_ns, self._ledger.sources, 0, 0
         costs: Sums[bool] = Sums()  # by whether the account's months have the events
         for row in rows:
@@ -209,7 +222,7 @@ class _Replayer:
                 self._use(in_force, time_ns, costs[False], _Month(0, *[int128.MAX] * 4))
             if costs[True]:
                 month = self._months.setdefault(period.start_ns, _Month(period.end_ns))
-                over = self._use(in_force, time_ns, costs[True], month)
+                over = self._use(in_force, time_ns, costs[True], month, reserved)
                 if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
                     withheld = over
         kept: list[UsageRow] = []
@@ -238,24 +251,32 @@ class _Replayer:
         beginning = self._ledger.versions.beginnings[self._place]
         return not self._gives_up and (not beginning.has_opening or row.start_ns >= beginning.append_ns)
 
-    def _use(self, sources: list[Source], time_ns: int, cost: int, month: _Month) -> int:
-        """Use grants up as `draw` in the core does, or give back to them. Return the change of the overage."""
+    def _use(
+        self,
+        sources: list[Source],
+        time_ns: int,
+        cost: int,
+        month: _Month,
+        reserved: Sequence[tuple[Source, int]] = (),
+    ) -> int:
+        """Use grants up, or give back to them. Return the change of the overage. Ended windows have covered `reserved`."""
         terms = self._terms
-        windows = [(source, terms.counter(source, time_ns), source.at(time_ns)) for source in sources]
-        windows.sort(key=lambda one: (min(one[1].end_ns, one[2].expires_ns), one[0].starts_ns, one[0].offset))
+        windows = [(source, terms.counter(source, time_ns)) for source in sources]
+        if len(windows) > 1:
+            windows.sort(key=lambda one: self._offers.rank(one[0], one[1], time_ns))
         if cost < 0:
-            return _give_back([counter for _, counter, _ in windows], -cost, month)
-        over, covered = cost, []
-        for source, counter, _ in windows:
-            amount = source.amount_in(counter, time_ns)
-            part = over if amount == UNLIMITED else min(over, max(amount - counter.used, 0))
-            counter.used += part
-            over -= part
-            covered.append((source, part))
+            return _give_back([counter for _, counter in windows], -cost, month)
+        covered = [
+            *reserved,
+            *self._offers.draw(windows, time_ns, cost - sum(share for _, share in reserved)),
+        ]
+        over = cost - sum(share for _, share in covered)
         if over and windows:
             # Overage stays with a recurring grant rather than another, and then with a soft one.
-            keeper = min(windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[2].overage_max))
-            keeper[1].beyond += over
+            _, keeper = min(
+                windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].at(time_ns).overage_max)
+            )
+            keeper.beyond += over
         month.included += cost - over
         month.over += over
         hard = 0 if is_payable(sources, time_ns) else over

@@ -11,6 +11,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from tallymark_protocol.periods.boundaries import DAY_NS
+
+_LATE_SETTLEMENT_NS: Final = 7 * DAY_NS
 _SWEEP_MIN: Final = 1_024  # reservations below which none is looked for that has expired
 
 
@@ -20,6 +23,13 @@ class Held(NamedTuple):
     amount: int
     expires_ns: int
     properties: bytes = b""  # of the usage, encoded
+    made_ns: int = 0  # 0 before rules 13, and for a feature that isn't recounted
+    outlasts_ns: int = 0  # the first change of the account's grants that was due before the expiry; 0: none
+
+    @property
+    def kept_ns(self) -> int:
+        """Until when the ledger keeps the reservation. A client's queue may deliver a settlement long after its time."""
+        return self.expires_ns + _LATE_SETTLEMENT_NS if self.outlasts_ns else self.expires_ns
 
 
 class ReservationRow(NamedTuple):
@@ -38,6 +48,8 @@ class _Stored(msgspec.Struct, array_like=True):
     amount: int
     expires_ns: int
     properties: bytes = b""
+    made_ns: int = 0
+    outlasts_ns: int = 0
 
 
 class Reservations:
@@ -57,6 +69,14 @@ class Reservations:
         """Return how much an account has reserved of a feature."""
         held = self._held.get((account, place))
         return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
+
+    def outlasting(self, account: int, place: int, time_ns: int, now_ns: int) -> int:
+        """Return how much an account has reserved of amounts that have ended since an instant."""
+        return sum(
+            one.amount
+            for one in self.of(account, place).values()
+            if time_ns < one.outlasts_ns <= now_ns < one.expires_ns
+        )
 
     def of(self, account: int, place: int) -> dict[bytes, Held]:
         """Return by key an account's reservations of a feature, also those that have expired."""
@@ -88,7 +108,7 @@ class Reservations:
             self._changes.popleft()
         if self._count >= self._sweep_at:
             for entry in self._entries():
-                if entry.held.expires_ns <= append_ns:
+                if entry.held.kept_ns <= append_ns:
                     self._set(entry.account, entry.place, entry.key, None)
             self._sweep_at = max(2 * self._count, _SWEEP_MIN)
 
@@ -113,13 +133,14 @@ class Reservations:
             if offset >= applied:
                 known[account, place, key] = before
         listed = sorted(
-            (*name, *(held if held.properties else held[:2]))
+            (*name, *(held if held.made_ns else held[:3] if held.properties else held[:2]))
             for name, held in known.items()
-            if held is not None and held.expires_ns > last_ns
+            if held is not None and held.kept_ns > last_ns
         )
         return msgspec.msgpack.encode(listed) if listed else b""
 
     def load(self, data: bytes) -> None:
         """Take what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
         for one in msgspec.msgpack.decode(data, type=list[_Stored]) if data else ():
-            self._set(one.account, one.place, one.key, Held(one.amount, one.expires_ns, one.properties))
+            account, place, key, *held = msgspec.structs.astuple(one)
+            self._set(account, place, key, Held(*held))

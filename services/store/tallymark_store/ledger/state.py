@@ -169,7 +169,9 @@ class Ledger:
         self._places = {record.uid: place for place, record in enumerate(self.features)}
         self.versions = Versions(self.feature_log, self.feature_times, self.beginnings)
         self.feature_rows = FeatureRows(self.features, self.versions, self.terms_ns)
-        self.tables.use(features=self.feature_rows.array, billings=self.billings.native)
+        self.tables.use(
+            features=self.feature_rows.array, billings=self.billings.native, tranches_ns=self.terms_ns
+        )
         self.metrics.schema_changes = -1
         self.is_unreviewed = True
         self._use_caps()
@@ -317,7 +319,9 @@ class Ledger:
         # A window is over, and no event has begun the next one; or the event is late.
         has_books = self.features[place].books is not None
         found = standing_of(self.balances(account, place, append_ns), append_ns, time_ns, has_books=has_books)
-        return found._replace(held=held) if found.reach & PRESENT else found
+        if not found.reach & PRESENT:
+            held = self.reservations.outlasting(account, place, time_ns, append_ns)
+        return found._replace(held=held)
 
     def standings(
         self, accounts: npt.NDArray[np.uint64], places: Ints, append_ns: int

@@ -20,6 +20,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.ledger.arrays import Ints
+from tallymark_store.ledger.tranches import Tranches
 
 Rows = npt.NDArray[Any]
 Row = Any  # of `Rows`: its fields are read and written by name
@@ -142,12 +143,14 @@ class Tables:
 
     Attributes:
         counters: `layouts.LedgerCounters`.
+        tranches: of plan grants, as far as the core has asked for them.
     """
 
     def __init__(self, salt: int) -> None:
         self.counters: Ints = np.zeros(LedgerCounters.WORDS, np.int64)
         self.counters[[LedgerCounters.NEED, LedgerCounters.NEED_SOURCE]] = -1
         self.counters[LedgerCounters.DUE_NS] = TIME_END_NS
+        self.tranches = Tranches()
         self._grants = Arena(GRANT, reserve_rows=_ROWS_RESERVED)
         self._annexes = Arena(ANNEX, reserve_rows=_ROWS_RESERVED)
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
@@ -291,6 +294,8 @@ class Tables:
     def keep_grant(self, offset: int, row: int) -> Grant:
         """Return a grant that the record at an offset is about to change."""
         core.keep_grant(self.ready(), offset, row)
+        if self.tranches.rows:
+            self.tranches.forget(self._grants.array["account"].item(row))
         return self.grant(row)
 
     def keep_month(self, offset: int, row: int) -> Row:
@@ -348,6 +353,7 @@ class Tables:
     def take_back(self, applied: int) -> None:
         """Take back what records from an offset on have changed."""
         core.take_back_grants(self.native, applied)
+        self.tranches.forget_all()
         self.counters[LedgerCounters.MONTHS] = core.earlier_months(self.native, applied, self._months.array)
         self.counters[LedgerCounters.USAGES] = core.earlier_usages(self.native, applied, self._usages.array)
         self.counters[LedgerCounters.HAS_STALE] = 1

@@ -3,10 +3,10 @@
 A month has its **own** amount, and the amounts that were **carried** into it. A carried amount is stored with its months left, the
 running month included. At the end of a month:
 
-1. The month's usage is subtracted: from the carried amounts, those that expire first before the others, and then from the own amount.
-2. The carried amounts become a month older, and those without months left expire.
-3. The rest of the own amount is added, for `Rollover.months`.
-4. What exceeds `Rollover.max` is removed, beginning with what expires first.
+1. The carried amounts become a month older, and those without months left expire.
+2. The own amount is added, for `Rollover.months`. Without a rollover it expires.
+3. What exceeds `Rollover.max` expires, beginning with what would expire first.
+4. The month's usage is subtracted: first from all that has just expired, and then from what expires first.
 """
 
 from __future__ import annotations
@@ -27,18 +27,21 @@ FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount 
 def after_month(
     carried: Carried, rollover: Rollover | None, *, own: int, used: int, is_whole_month: bool
 ) -> Carried:
-    """Return what a month leaves to the next month.
-
-    Usage under an UNLIMITED own amount leaves the carried amounts alone. A month that was cut short brings no expiry nearer.
-    """
+    """Return what a month leaves to the next month. Usage under an UNLIMITED own amount leaves the carried amounts alone."""
     if own == UNLIMITED:
         own = used = 0
-    own_left = max(own - max(used - total(carried), 0), 0)
-    left = _without_first(carried, used)
-    if is_whole_month:
-        left = _aged(left, 1)
+    left = surviving(carried, rollover, own=own, is_whole_month=is_whole_month)
+    expired = total(carried) + own - total(left)
+    return _without_first(left, max(used - expired, 0))
+
+
+def surviving(
+    carried: Carried, rollover: Rollover | None, *, own: int, is_whole_month: bool = True
+) -> Carried:
+    """Return what a month without usage would leave. A month that was cut short brings no expiry nearer."""
+    left = _aged(carried, 1) if is_whole_month else carried
     if rollover is not None:
-        left = _with(left, [(lifetime(rollover), own_left)])
+        left = _with(left, [(lifetime(rollover), own)])
     return _capped(left, rollover)
 
 

@@ -1,0 +1,107 @@
+"""The order in which usage draws on grants: what expires first is used first, counting rollover. Pure.
+
+1. The amount of a grant's window is split into **tranches** that expire at different times. Most grants have one tranche,
+   which expires with the window. What a plan would roll over expires later (`tranches_of`).
+2. A grant's usage so far has used up its earliest tranches (`_remaining`).
+3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank` (`shares_of`).
+
+The core draws the events of the running interval in the same order (`drawing.c`), from the tranches that are computed here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from tallymark_protocol.definitions.features import EVERY_ADD_ON, UNLIMITED
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.ledger.records import Carried
+from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.rules.rollover import FOREVER, surviving, total
+
+
+class Tranche(NamedTuple):
+    """Units of a window's amount that expire together."""
+
+    expires_ns: int
+    amount: int  # UNLIMITED
+
+
+class Rank(NamedTuple):
+    """Orders the grants whose tranches expire together; the lowest comes first."""
+
+    end_ns: int  # of the window, or the grant's expiry if that is earlier
+    seniority: int  # the grant's start, which is 0 for a default allowance; of a plan grant `seniorities`
+    offset: int  # of the event that made the grant
+
+
+class Offer(NamedTuple):
+    """What a grant in force has in its window."""
+
+    rank: Rank
+    tranches: Sequence[Tranche]  # by their expiry
+    used: int
+
+
+def tranches_of(
+    plan: PlanGrant, window: Period, carried: Carried, time_ns: int, zone: ZoneTable
+) -> list[Tranche]:
+    """Return the tranches of a plan grant's window, by the terms of one of its instants.
+
+    What `Rollover.max` would remove expires with the window. The grant's end counts only in its last window, so a
+    cancellation never reorders the months before.
+    """
+    amount = plan.amount_at(time_ns, window.start_ns, carried)
+    if amount == UNLIMITED or plan.expires_ns <= window.end_ns or not plan.rolls_over:
+        return [Tranche(min(window.end_ns, plan.expires_ns), amount)]
+    own = plan.amount_at(time_ns, window.start_ns, ())
+    later = surviving(carried, plan.step_at(time_ns)[2].rollover, own=own)
+    end = Anchor.at(window.end_ns, zone)
+    return [
+        Tranche(window.end_ns, amount - total(later)),
+        *(
+            Tranche(
+                TIME_END_NS if months == FOREVER else min(end.start_in(end.month + months), TIME_END_NS),
+                units,
+            )
+            for months, units in later
+        ),
+    ]
+
+
+def seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
+    """Return `Rank.seniority` of an account's plan grants by key. The order of subscribing has no part in it.
+
+    The default allowance comes first, then base plans, then add-ons, each by the name of the group, then other grants.
+    """
+    groups = {plan.key: (bool(plan.every & EVERY_ADD_ON), plan.group) for plan in plans}
+    numbers = {group: number for number, group in enumerate(sorted(set(groups.values())), 1)}
+    return {key: numbers[group] for key, group in groups.items()}
+
+
+def shares_of(cost: int, offers: Sequence[Offer]) -> list[int]:
+    """Return how much of a cost each offer covers."""
+    tranches = [
+        (tranche.expires_ns, offer.rank, position, tranche.amount)
+        for position, offer in enumerate(offers)
+        for tranche in _remaining(offer)
+    ]
+    shares = [0] * len(offers)
+    for _, _, position, amount in sorted(tranches):
+        share = cost if amount == UNLIMITED else min(cost, amount)
+        shares[position] += share
+        cost -= share
+    return shares
+
+
+def _remaining(offer: Offer) -> Iterator[Tranche]:
+    """Yield what the usage so far has left of a grant's tranches."""
+    used = offer.used
+    for tranche in offer.tranches:
+        if tranche.amount == UNLIMITED:
+            yield tranche
+        elif tranche.amount > used:
+            yield Tranche(tranche.expires_ns, tranche.amount - used)
+        used = max(used - tranche.amount, 0)
