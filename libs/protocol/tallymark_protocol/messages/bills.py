@@ -36,6 +36,7 @@ class UsageLine(Message, frozen=True, gc=False):
     is_sealed: bool = False  # by the metric's grace time; in a closed bill, whether it was so at the closing
     groups: list[Row] | None = None  # by the keys of the `LineSource`; None: they aren't known
     shares: list[UsageShare] | None = None  # None: no join concerns the line
+    is_corrected: bool = False  # in a review: `stats` may lack corrections of sealed periods within the line
 
 
 class Lines(Message, frozen=True):

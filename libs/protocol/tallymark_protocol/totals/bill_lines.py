@@ -18,7 +18,8 @@ from tallymark_protocol.messages import (
     Stats,
     UsageLine,
 )
-from tallymark_protocol.model import AggType
+from tallymark_protocol.model import AggType, MetricSchema
+from tallymark_protocol.periods.account_months import is_monthly
 from tallymark_protocol.totals.part_sums import sum_of_parts
 
 GROUPS_MAX: Final = 10_000  # of a line, that a closed bill keeps
@@ -61,6 +62,15 @@ def has_usage(line: UsageLine) -> bool:
 def is_used(line: FeatureLine) -> bool:
     """Return whether a bill has a feature's line."""
     return any(line.included) or any(line.over)
+
+
+def spans_periods(schema: MetricSchema) -> bool:
+    """Return whether a metric's sealed periods aren't its lines, and a line's change doesn't follow from theirs.
+
+    A month's peak is an example: it stays when another day's peak falls.
+    """
+    is_sum = schema.aggregation.subtracts and not schema.aggregation.is_average
+    return schema.grace_seconds is not None and not is_sum and not is_monthly(schema)
 
 
 def is_whole(asked: QueryBills) -> bool:

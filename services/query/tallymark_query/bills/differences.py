@@ -72,14 +72,14 @@ def due_adjustments(
         source = sources.get(key.uid)
         if source is None or (source.code, source.is_feature) in gone:
             continue
-        # Only a joined line has the corrections of sealed periods, of which other lines have had their adjustments at once.
-        is_joined = key in present and present[key].shares is not None
+        # Only these lines have the corrections of sealed periods, of which other lines have had their adjustments at once.
+        is_unsealed = key in present and (present[key].shares is not None or present[key].is_corrected)
         own = [
             one
             for one in bill.adjustments
             if one.uid == key.uid
             and key.start_ns < one.change.end_ns <= key.end_ns
-            and (is_joined or one.details is not None)
+            and (is_unsealed or one.details is not None)
         ]
         found = (
             _of_feature(bill, source, key, (shown.get(key), now.get(key)), own, terms_ns)

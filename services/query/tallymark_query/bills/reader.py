@@ -79,7 +79,7 @@ class BillReader:
             for source in stored.sources
         ]
         stored = msgspec.structs.replace(stored, sources=sources)
-        if not stored.adjustments and not read.joined:
+        if not stored.adjustments and not read.joined and read.view is not View.REVIEW:
             return Page(stored, stored.bills, stored.unanswered, stored.due)
         lines = JoinedLines(self._asking, self.partition_count, joins, records, consistency)
         return await _Completion(read, stored, joins, lines).run()
@@ -114,7 +114,10 @@ class _Completion:
         for bill in self._stored.bills:
             account, own = bill.account_id, self._adjustments.get(bill.account_id, [])
             if account not in self._joins.accounts:
-                bills.append(self._with_adjustments(bill, own) if own else bill)
+                found = self._with_adjustments(bill, own) if own else bill
+                if bill.present is not None and any(line.is_corrected for line in bill.present.usage):
+                    found = await self._with_sealed_corrections(found, bill.present)
+                bills.append(found)
                 continue
             try:
                 bills.append(await self._joined(bill, own))
@@ -202,15 +205,19 @@ class _Completion:
         return Lines(usage, [self._lines.feature(bill, line, months) for line in own.features], plans)
 
     async def _with_sealed_corrections(self, bill: BillInfo, present: Lines) -> BillInfo:
-        """Return a bill whose present lines have the corrections that a grace time has kept out of the cells of joined accounts.
+        """Return a bill whose present lines have the corrections that a grace time has kept out of the cells.
+
+        That concerns joined lines, and lines that span sealed periods.
 
         The bill loses the lines that can't be compared. It `is_changing` if one of these has to be compared later.
         """
         usage, is_pending, is_closed = [], False, bill.state == "closed"
         for line in present.usage:
             source = self._sources[line.uid]
-            if line.shares is None or not source.has_grace:
+            if not source.has_grace or (line.shares is None and not line.is_corrected):
                 usage.append(line)
+                continue
+            if line.shares is None and not (is_closed or line.is_sealed):  # the store marks the account then
                 continue
             try:
                 stats = await self._lines.unsealed(bill.account_id, line)

@@ -7,6 +7,7 @@
     plans             what changes in events and grants
     totals, amounts   the totals with and without the correction; the same for metrics over time
     unsealed          an account's totals as if no period were sealed
+    awaited_lines     sealed corrections that wait for the end of their bill's line
     recounts          recounts cells up to the end of the log
     metrics           the metrics that a correction affects
     ledger_recounts   recounts the ledger; `usage_rows` measures raw events for it

@@ -227,6 +227,8 @@ def adjustment_line(partition: Partition, name: str, due_ns: int = 0) -> Adjustm
 def _is_due(partition: Partition, account: int | None) -> bool:
     """Return whether a review may find further adjustments of an account, or of any."""
     marks, ledger = partition.fold.bills.marks, partition.judged.ledger
+    if (awaited := partition.fold.bills.awaited) and (account is None or account in awaited):
+        return True
     if account is None:
         return marks.is_any_due() or bool(ledger.stale())
     return marks.due(account) is not None or any(

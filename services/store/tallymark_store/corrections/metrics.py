@@ -47,7 +47,7 @@ class Concerned:
         self._parts = {one.slot: (slot, one.part) for slot in slots for one in schemas.parts_of(slot)}
         self.all_slots = sorted({*slots, *self._parts, *map(schemas.slot_of_uid, uids)} - {-1})
         self.months_of = months_of
-        self._sealing_ns = sealing_ns
+        self.sealing_ns = sealing_ns
         self._open_ns = self._open_from(schemas, sealing_ns)
         self._own_open_ns: dict[int, dict[int, int]] = {}  # by account with a billing day
 
@@ -84,7 +84,7 @@ class Concerned:
     def _open_for(self, account: int) -> dict[int, int]:
         months = self.months_of(account)
         if months.billings and account not in self._own_open_ns:
-            self._own_open_ns[account] = self._open_from(self.schemas, self._sealing_ns, months)
+            self._own_open_ns[account] = self._open_from(self.schemas, self.sealing_ns, months)
         return self._own_open_ns.get(account, self._open_ns)
 
     def period_of(self, slot: int, account: int, time_ns: int) -> tuple[int, int]:

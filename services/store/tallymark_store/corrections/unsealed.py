@@ -1,6 +1,7 @@
 """Computes an account's totals as if no period were sealed: from raw events, with all corrections applied.
 
-A review needs these totals for joined accounts, whose combined total can't be derived from the change in one account's total.
+A review needs these totals for joined accounts, whose combined total can't be derived from the change in one account's total,
+and for lines that span several sealed periods.
 """
 
 from __future__ import annotations

@@ -34,6 +34,8 @@ from tallymark_protocol.periods.bill_periods import bill_at
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.rules.corrections import check_same, reverted_error
 from tallymark_protocol.rules.joins import Bounds, Term
+from tallymark_protocol.totals.bill_lines import spans_periods
+from tallymark_store.corrections.awaited_lines import awaited_of
 from tallymark_store.corrections.event_reader import Reader, StoreReads, account_of, times_of
 from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.corrections.plans import (
@@ -53,7 +55,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.correction_steps import Ints, Step, packed
 from tallymark_store.fold.corrections import Correction, merged, without
-from tallymark_store.fold.rules import BILLS, LATE_AMENDMENTS
+from tallymark_store.fold.rules import BILLS, LATE_AMENDMENTS, TERMS
 from tallymark_store.partition.named_records import named
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import check_not_erased
@@ -219,6 +221,8 @@ class Work:
         copies = await reader.copies(chosen)
         plan = await reader.offload(planner.applied, chosen, copies, voided)
         self._check_room(plan, len(out))
+        events = (held for change in plan.changes.values() for held in change.events)
+        await reader.offload(self._awaited, metrics, events)  # refuses before the first step
         changes = await changes_of(reader, plan)
         if not is_preview and not self._call.is_dry_run:
             await self._write(reader, plan, changes)
@@ -301,10 +305,13 @@ class Work:
             }
         )
 
+    def _awaited(self, metrics: Concerned, events: Iterable[Held]) -> list[tuple[int, int, int, int]]:
+        return awaited_of(metrics, events) if self._partition.judged.rules.version >= TERMS else []
+
     def _own_adjustments(
         self, metrics: Concerned, changes: list[tuple[int, TotalChange]], deferred: list[int]
     ) -> list[tuple[int, TotalChange]]:
-        """Return the changes of sealed periods that no review makes: those of days, and those that no join concerns."""
+        """Return the changes of sealed periods that no review makes: sums of days, and those that no join concerns."""
 
         def is_joined(uid: int, change: TotalChange) -> bool:
             if metrics.has_days(metrics.schemas.slot_of_uid(uid)):
@@ -314,6 +321,10 @@ class Work:
                 max(start_ns, change.start_ns) < min(end_ns, change.end_ns) for start_ns, end_ns in ranges
             )
 
+        if self._partition.judged.rules.version >= TERMS:
+            records = map(metrics.schemas.record, metrics.slots)
+            awaited = {record.uid for record in records if spans_periods(record.schema)}
+            changes = [(uid, one) for uid, one in changes if uid not in awaited]
         return [
             (uid, one) for uid, one in changes if one.account_id not in deferred or not is_joined(uid, one)
         ]
@@ -404,6 +415,7 @@ class Work:
                 deferred,
             ),
             deferred=deferred,
+            awaited=self._awaited(metrics, events),
             charged=packed(charging.charged(events)),
             given_back=packed(charging.uses(taken, metrics)),
             used_again=packed(charging.uses(back, metrics)),
@@ -536,6 +548,7 @@ class Work:
         link = msgspec.structs.replace(
             link,
             deferred=deferred,
+            awaited=self._awaited(reader.metrics, events),
             values=packed([row for change in plan.changes.values() for row in change.values]),
             adjustments=self._own_adjustments(reader.metrics, await changes_of(reader, plan), deferred),
             charged=packed(await reader.offload(charging.charged, events)),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 import numpy as np
@@ -25,10 +25,12 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.bill_marks import Marks
 from tallymark_store.fold.closed_bills import ENTRY, ClosedBills, Closing, with_values
-from tallymark_store.fold.correction_steps import ClosedPage, Settle, Step
+from tallymark_store.fold.correction_steps import ClosedPage, LinesFinal, Settle, Step
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.erased import ERASED_TEXT
 from tallymark_store.fold.level_marks import LevelMarks
+
+T = TypeVar("T")
 
 _LONGEST_NS: Final = 35 * DAY_NS  # of a line
 
@@ -41,6 +43,14 @@ class ClosedPlans(msgspec.Struct):
     differences: dict[str, list[PlanLine]] = {}  # by the id of an adjustment
 
 
+class Awaited(msgspec.Struct, frozen=True, array_like=True):
+    """Corrected events of sealed periods, whose adjustment waits until their line is closed or sealed: later events may outdo them."""
+
+    uid: int  # of the metric
+    last_ns: int  # the time of the last event
+    mark: Mark  # since the first event whose line is open
+
+
 class Bills(msgspec.Struct):
     """The bills of a fold. `Corrections.adjustments` has their adjustments, too."""
 
@@ -50,10 +60,11 @@ class Bills(msgspec.Struct):
     settled: dict[str, tuple[int, int]] = {}  # by id: the account and the end of the bill that has settled it
     levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
     plans: ClosedPlans = msgspec.field(default_factory=ClosedPlans)
+    awaited: dict[int, list[Awaited]] = {}  # by account
 
     def take(
         self,
-        change: BillsChange | ClosedPage,
+        change: BillsChange | ClosedPage | LinesFinal,
         corrections: Corrections,
         place: tuple[int, int],
         append_ns: int,
@@ -73,8 +84,23 @@ class Bills(msgspec.Struct):
             self._mark_again(change, list(marks.accounts), change.began, offset)
         elif isinstance(change, BillsAdjust):
             self._take_adjustments(change, corrections, place, append_ns)
+        elif isinstance(change, LinesFinal):
+            for line in change.lines:
+                self._take_final_line(*line, offset)
         else:
             marks.clear(change, offset)
+
+    def _take_final_line(self, account: int, uid: int, end_ns: int, offset: int) -> None:
+        left = []
+        for one in self.awaited.pop(account, ()):
+            if one.uid != uid or one.mark.since_ns >= end_ns:
+                left.append(one)
+                continue
+            self.marks.mark(account, one.mark, offset)
+            if one.last_ns >= end_ns:
+                left.append(Awaited(uid, one.last_ns, msgspec.structs.replace(one.mark, since_ns=end_ns)))
+        if left:
+            self.awaited[account] = left
 
     def _take_page(self, change: ClosedPage, corrections: Corrections, append_ns: int) -> None:
         if change.bills:
@@ -115,6 +141,9 @@ class Bills(msgspec.Struct):
 
     def take_step(self, step: Step, offset: int) -> None:
         """Mark the accounts of a correction's step, if it reaches into closed lines."""
+        for account, uid, first_ns, last_ns in step.awaited:
+            mark = Mark(first_ns, first_ns, True, step.terms.name, step.is_revert)
+            self.awaited.setdefault(account, []).append(Awaited(uid, last_ns, mark))
         if step.times is None:
             return
         since_ns, deferred = step.times[0], set(step.deferred)
@@ -126,6 +155,11 @@ class Bills(msgspec.Struct):
         """Replace what may name some erased customers."""
         self.closed.erase(accounts)
         self.marks.erase(accounts)
+        for account in self.awaited.keys() & accounts:
+            self.awaited[account] = [
+                Awaited(one.uid, one.last_ns, Mark(one.mark.since_ns, one.mark.changed_ns, is_sealed=True))
+                for one in self.awaited[account]
+            ]
         for name, details in self.details.items():
             if details.groups and corrections.adjustments[name][1].change.account_id in accounts:
                 self.details[name] = without_free_values(details)
@@ -134,34 +168,34 @@ class Bills(msgspec.Struct):
         self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
     ) -> Bills:
         """Return the bills of some accounts, whose adjustments have some ids. `is_own` says of each account whether it is one of them."""
-        accounts = np.fromiter(self.marks.accounts, np.uint64, len(self.marks.accounts))
-        marked = {account: self.marks.accounts[account] for account in accounts[is_own(accounts)].tolist()}
-        shifted = np.fromiter(self.levels.accounts, np.uint64, len(self.levels.accounts))
-        frozen = np.fromiter(self.plans.frozen, np.uint64, len(self.plans.frozen))
+
+        def own(by_account: dict[int, T]) -> dict[int, T]:
+            accounts = np.fromiter(by_account, np.uint64, len(by_account))
+            return {account: by_account[account] for account in accounts[is_own(accounts)].tolist()}
+
+        def named(by_id: dict[str, T]) -> dict[str, T]:
+            return {name: one for name, one in by_id.items() if name in ids}
+
+        levels = self.levels
         return Bills(
             self.closed.share(is_own),
-            msgspec.structs.replace(self.marks, accounts=marked),
-            {name: one for name, one in self.details.items() if name in ids},
-            {name: one for name, one in self.settled.items() if name in ids},
-            LevelMarks(
-                self.levels.metrics,
-                {account: self.levels.accounts[account] for account in shifted[is_own(shifted)].tolist()},
-                self.levels.loads,
-                self.levels.latest_ns,
-            ),
-            ClosedPlans(
-                {account: self.plans.frozen[account] for account in frozen[is_own(frozen)].tolist()},
-                {name: one for name, one in self.plans.differences.items() if name in ids},
-            ),
+            msgspec.structs.replace(self.marks, accounts=own(self.marks.accounts)),
+            named(self.details),
+            named(self.settled),
+            LevelMarks(levels.metrics, own(levels.accounts), levels.loads, levels.latest_ns),
+            ClosedPlans(own(self.plans.frozen), named(self.plans.differences)),
+            own(self.awaited),
         )
 
     def encoded(self) -> bytes:
         """Return the state for a checkpoint and a digest; nothing where there is none."""
-        if self.marks == Marks() and not self.details and not self.levels.metrics:
+        if self.marks == Marks() and not (self.details or self.levels.metrics or self.awaited):
             return b""
         fields = msgspec.structs.asdict(self)
-        if self.plans == ClosedPlans():  # a replica that knows only rules 12 has the same digest
-            del fields["plans"]
+        if (
+            self.plans == ClosedPlans() and not self.awaited
+        ):  # as a replica of rules 12 has it, for the digest
+            del fields["plans"], fields["awaited"]
         return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
 
     @classmethod

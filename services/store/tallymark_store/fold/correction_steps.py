@@ -73,6 +73,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
     # Joined accounts with sealed events, for which a review makes the adjustments of joined lines.
     deferred: list[int] = []
+    # Sealed events of metrics whose lines span periods, from rules 13 on: account, uid, and the first and last time.
+    awaited: list[tuple[int, int, int, int]] = []
     charged: bytes = b""  # `Charged`
     # What becomes of the grants of features that aren't recounted: see `ledger.corrected_uses`.
     given_back: bytes = b""  # `Use`
@@ -99,16 +101,24 @@ class ClosedPage(msgspec.Struct, frozen=True, tag="closed", forbid_unknown_field
     joined: list[int]
 
 
+class LinesFinal(msgspec.Struct, frozen=True, tag="lines_final", forbid_unknown_fields=True):
+    """Lines for which corrections wait are closed or sealed."""
+
+    lines: list[tuple[int, int, int]]  # an account, the uid of a metric, and the end of its last such line
+
+
 class _OfBills(msgspec.Struct, frozen=True, tag="bills", forbid_unknown_fields=True):
     """Holds a message, which is an array, among the maps of other records."""
 
     change: BillsChange
 
 
-CorrectionChange = Step | Settle | ClosedPage | BillsChange | LevelsWatch | LevelsRestored
+CorrectionChange = Step | Settle | ClosedPage | LinesFinal | BillsChange | LevelsWatch | LevelsRestored
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Step | Settle | ClosedPage | _OfBills | LevelsWatch | LevelsRestored).decode
+_decode = msgspec.msgpack.Decoder(
+    Step | Settle | ClosedPage | LinesFinal | _OfBills | LevelsWatch | LevelsRestored
+).decode
 
 
 def encode_correction(change: CorrectionChange) -> bytes:

@@ -37,6 +37,7 @@ from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls, refuse_damaged
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
+from tallymark_store.corrections.awaited_lines import final_lines
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
@@ -132,7 +133,7 @@ class BillCalls:
             self._store.control_records.refresh_schemas(self._store.appends.leading(partition.partition))
 
     async def _catch_up(self, partition: Partition, accounts: list[int] | None) -> None:
-        """Make the recounts that are due for some accounts, or for all, and have the fold know their results."""
+        """Make the recounts and marks that are due for some accounts, or for all, and have the fold know their results."""
         ledger = partition.judged.ledger
         if accounts is None:
             chains = ledger.stale()
@@ -140,6 +141,9 @@ class BillCalls:
             chains = [(account, place) for account in accounts for place in range(len(ledger.features))]
         end, generation = partition.log_end, self._store.generation(partition.partition)
         await self._recounts.catch_up(partition, chains)
+        records = self._store.control_records
+        if (final := final_lines(partition.fold, accounts, records.sealing_ns(partition))) is not None:
+            records.append_correction(self._store.appends.leading(partition.partition), final)
         if ledger.features or partition.log_end > end:
             await self._store.wait_committed(partition, partition.log_end, generation)
         await self._store.wait_applied(partition)

@@ -35,7 +35,15 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_protocol.totals.bill_lines import has_usage, is_empty, is_used, is_whole, keys_for, regrouped
+from tallymark_protocol.totals.bill_lines import (
+    has_usage,
+    is_empty,
+    is_used,
+    is_whole,
+    keys_for,
+    regrouped,
+    spans_periods,
+)
 from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
 from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
@@ -339,7 +347,8 @@ class BillsPage:
                 account, period.month, period.start_ns, period.end_ns, state, [], [], name
             )
         usage: list[UsageLine] = []
-        if view is not View.REVIEW or closed is not None or is_joined:
+        corrected = self._corrected_lines(account, layout) if view is View.REVIEW else set()
+        if view is not View.REVIEW or closed is not None or is_joined or corrected:
             for line in self._usage.at_once(layout.usage, account):
                 if not isinstance(line, Slot):
                     usage.append(line)
@@ -347,15 +356,35 @@ class BillsPage:
                     usage.append(queried)
             if keeps_empty:
                 usage = self._all_lines(usage, layout)
+            if corrected:
+                usage = [
+                    msgspec.structs.replace(line, is_corrected=(line.uid, line.start_ns) in corrected)
+                    for line in usage
+                ]
             self._rows += sum(len(line.groups) for line in usage if line.groups)
         features, present = self._feature_lines(account, layout.features, keeps_empty=keeps_empty)
         if closed is not None:
             return msgspec.structs.replace(closed, present=Lines(usage, present))
         bill = BillInfo(account, period.month, period.start_ns, period.end_ns, state, usage, features, name)
         is_compared = view >= View.REVIEW and (
-            is_joined or features != present or self._read.accounts is not None
+            is_joined or bool(corrected) or features != present or self._read.accounts is not None
         )
         return msgspec.structs.replace(bill, present=Lines(usage, present)) if is_compared else bill
+
+    def _corrected_lines(self, account: int, layout: Layout) -> set[tuple[int, int]]:
+        """Return the uids and starts of the lines whose sealed periods a correction may have changed without an adjustment."""
+        terms_ns = self._fold.rules.terms_ns
+        return {
+            (slot.subject.source.uid, slot.start_ns)
+            for slot in layout.usage
+            if spans_periods(slot.subject.record.schema)
+            for one in self._fold.corrections
+            if account in one.accounts
+            and max(one.created_ns, one.reverted_ns) >= terms_ns
+            and one.times is not None
+            and one.times[0] < slot.end_ns
+            and slot.start_ns <= one.times[1]
+        }
 
     def _closed_bill(self, account: int, layout: Layout, name: str) -> BillInfo | None:
         period, closed, read = layout.bill, self._closed, self._read
