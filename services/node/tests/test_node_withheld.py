@@ -65,3 +65,15 @@ async def test_a_backdated_change_leaves_earlier_overage_at_its_time(tmp_path):
         assert [await posted(client, day, day + 1) for day in (2, 4, 6)] == [(30, 0), (7, 0), (0, 0)]
         events = client.list_events("acme", march(1), march(7), metric_code="tallymark.overage.api")
         assert [one.value async for one in events] == [30, 7, 50, -50]
+
+
+async def test_the_overage_of_a_trial_is_withheld_also_in_a_recount(tmp_path):
+    async with site(tmp_path) as client:
+        await client.subscribe("acme", "metered", trial_days=5, after_trial="continue")
+        await use(client, 2, 130)
+        await use(client, 8, 104)
+        assert await posted(client, 1, 9) == (34, 30)
+        await client.ingest(Event("acme", "calls", 7, march(3)))
+        assert await posted(client, 1, 9) == (41, 37)
+        (line,) = (await client.bill("acme")).features
+        assert (line.over, line.over_hard_limit) == (41, 37)

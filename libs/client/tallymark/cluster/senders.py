@@ -6,7 +6,7 @@ import datetime as dt
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -16,6 +16,7 @@ from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.alerts import accounts_of
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.senders import uninvoiced_code
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, ServerError
 from tallymark_protocol.messages import (
     CustomersResult,
@@ -38,11 +39,14 @@ Change = TypeVar("Change", SenderCreate, SenderPause, SenderResume, SenderDelete
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
-    """Usage that a sender has not reported."""
+    """Usage that a sender has not reported, or that is on no invoice."""
 
     amount: int | Decimal  # in the metric's units
     accounts: int  # the number of accounts affected
     examples: list[str]  # some of those accounts, with the cause if the endpoint refused them
+
+
+_NOTHING: Final = Backlog(amount=0, accounts=0, examples=[])
 
 
 class Unclear(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,7 +79,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     last_error: str  # "" if the endpoint accepted the last report
     owner: str  # the alerts instance that runs the sender
     checked_at: dt.datetime | None  # when the backlog was last computed; None if never
-    behind: Backlog  # all usage still to be reported, including `unknown` and `refused`
+    behind: Backlog  # all usage still to be reported, including `unknown`, `refused` and `shared`
     unknown: Backlog  # usage of accounts without a Stripe customer
     refused: Backlog  # usage of accounts whose reports the endpoint refused, or accepted and later rejected
     expired: Backlog  # usage that is too old to report: invoice it manually
@@ -83,6 +87,16 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     unclear_count: int  # the number of all reports with an unknown outcome
     # Warnings that don't stop reporting, such as that the Stripe key may not query which reports were rejected later.
     notes: list[str]
+    shared: Backlog = _NOTHING  # usage of accounts that share their Stripe customer; a part of `behind`
+    withheld: Backlog = _NOTHING  # overage under a hard limit or in a trial, which is never reported
+    uninvoiced: Backlog = (
+        _NOTHING  # usage that was reported, and is on no invoice of Stripe: invoice it manually
+    )
+
+    @property
+    def uninvoiced_code(self) -> str:
+        """The code of the metric that has `uninvoiced` by account, time and reason. Its first event creates it."""
+        return uninvoiced_code(self.id)
 
 
 class AsyncSenders:
@@ -309,6 +323,9 @@ def sender_of(info: SenderInfo) -> Sender:
         unknown=backlog(info.unknown),
         refused=backlog(info.refused),
         expired=backlog(info.expired),
+        shared=backlog(info.shared),
+        withheld=backlog(info.withheld),
+        uninvoiced=backlog(info.uninvoiced),
         unclear=[
             Unclear(
                 identifier=one.identifier,

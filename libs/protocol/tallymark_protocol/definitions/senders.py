@@ -13,7 +13,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 
 # The properties of a report log's events that say nothing about a customer.
-IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time", "payer"})
+IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time", "payer", "reason"})
 SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes
 KINDS: Final[tuple[SenderKind, ...]] = get_args(SenderKind)
 ReportTime = Literal["end", "start"]  # which second of an hour reports about it carry
@@ -24,6 +24,11 @@ STRIPE_URL: Final = "https://api.stripe.com/v1/billing/meter_events"
 def ledger_code(sender_id: str) -> str:
     """Return the code of a sender's report log."""
     return MetricKind.SENT.code(sender_id)
+
+
+def uninvoiced_code(sender_id: str) -> str:
+    """Return the code of the metric that lists a sender's reports that are on no invoice."""
+    return MetricKind.SENT.code(f"{sender_id}.uninvoiced")
 
 
 def reported_metric(code: str) -> str:

@@ -103,7 +103,7 @@ class SenderInfo(Message, frozen=True):
     last_error: str = ""  # "" if the last report was taken
     owner: str = ""  # the alerts instance that sends
     checked_ns: int = 0  # 0: not yet
-    behind: SenderBacklog = SenderBacklog()  # all that is still to be sent, with the next two
+    behind: SenderBacklog = SenderBacklog()  # all that is still to be sent, with the next two and `shared`
     unknown: SenderBacklog = SenderBacklog()  # of accounts without a customer
     refused: SenderBacklog = SenderBacklog()  # of accounts that the endpoint refuses
     expired: SenderBacklog = SenderBacklog()  # too old to be sent
@@ -112,6 +112,9 @@ class SenderInfo(Message, frozen=True):
     notes: list[str] = []  # what people should know, though reports go on
     report_time: str = "end"  # which second of an hour its reports carry: "start" or "end"
     in_units: bool = False
+    shared: SenderBacklog = SenderBacklog()  # a part of `behind`: of accounts that share their customer
+    withheld: SenderBacklog = SenderBacklog()  # overage that isn't payable
+    uninvoiced: SenderBacklog = SenderBacklog()  # reported, and on no invoice
 
 
 class SendersResult(Message, frozen=True):

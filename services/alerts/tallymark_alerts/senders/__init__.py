@@ -5,7 +5,8 @@ sender's report log (`report_log`, a metric) records what was reported, and arbi
 Senders therefore need no owner keys: a hash assigns each sender to one of the instances that may deliver to webhooks.
 
 A run scans all accounts (`survey`), and reports the usage that is due (`dispatch`). The sender also polls Stripe for reports
-that it rejected after accepting them (`rejections`), and for billing periods that ended (`period_ends`).
+that it rejected after accepting them (`rejections`), and for billing periods (`stripe_periods`), by which it lists the reports
+that are on no invoice (`invoice_checks`).
 
 Pure modules define the report log's rules, the time spans to scan (`spans`), the sending rate (`pace`), the status figures
 (`tally`), and the requests and responses of Stripe (`stripe`, `error_reports`, `subscriptions`) and of other endpoints
@@ -26,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tallymark_alerts.senders.customers import CustomerCatalog
+from tallymark_alerts.senders.feedback import Progress
 from tallymark_alerts.senders.metrics import corrections_of, metric_and_problem
 from tallymark_alerts.senders.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.ports import Outlet, SenderUsage
@@ -180,7 +182,7 @@ class Senders:
         return await self._calls.answer(call)
 
     async def _cluster_usage(self, sender_id: str, sender: Sender) -> SenderUsage:
-        from tallymark_alerts.senders.usage import usage_of
+        from tallymark_alerts.senders.usage_kinds import usage_of
 
         return usage_of(sender_id, sender, await self._client.get())
 
@@ -249,7 +251,7 @@ class Senders:
                             self._customers,
                             self._clock,
                             self._rng,
-                            known.heard_ns or sender.start_ns,
+                            Progress(known.heard_ns or sender.start_ns, known.invoices_ns or sender.start_ns),
                         )
                         self.running[sender_id] = reporter
                         loop = asyncio.get_running_loop()
@@ -258,7 +260,8 @@ class Senders:
                             loop.create_task(self._follow(sender_id, reporter)),
                         ]
                     if reporter is not None and not problem:
-                        await reporter.run(await corrections_of(self._coordinator, sender.metric_code))
+                        corrections = await corrections_of(self._coordinator, sender.metric_code)
+                        await reporter.run(corrections, sender_count=len(self._senders.found))
                         reporter.trouble = ""
                         problem = reporter.stopped
                     if problem and not sender.paused:
@@ -316,9 +319,10 @@ class Senders:
             tally.state(sender_id, sender.ledger_uid, owner=self._config.node_id),
             last_error=reporter.trouble or tally.last_error,
             notes=reporter.notes,
-            heard_ns=reporter.heard_ns,
+            heard_ns=reporter.progress.heard_ns,
+            invoices_ns=reporter.progress.invoices_ns,
         )
-        times = {"checked_ns": written.checked_ns, "heard_ns": written.heard_ns}
+        times = {name: getattr(written, name) for name in ("checked_ns", *Progress._fields)}
         is_same = msgspec.structs.replace(state, **times) == written
         if not tally.seen_ns or (is_same and tally.seen_ns - written.checked_ns < _SAME_S * 1e9):
             return written

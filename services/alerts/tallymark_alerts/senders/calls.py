@@ -28,7 +28,8 @@ from tallymark_alerts.senders.report_log import (
     parse_identifier,
     report_log_schema,
 )
-from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage, usage_of
+from tallymark_alerts.senders.usage import ClusterUsage, make_metric
+from tallymark_alerts.senders.usage_kinds import usage_of
 from tallymark_alerts.webhooks.addresses import check_url
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import MetricRecord
@@ -370,16 +371,11 @@ async def _make_ledger(
     """Make the metric that is a sender's report log, or give an earlier one the decimals that the metric has got since."""
     schema = report_log_schema(sender_id, metric.schema, sends_units=sends_units)
     try:
-        await client.metrics.create(schema, timeout=TIMEOUT_S)
-    except AlreadyExistsError as error:
-        if error.identical:
-            return
-        try:
-            await client.metrics.update(schema, timeout=TIMEOUT_S)
-        except InvalidRequestError as refused:
-            raise InvalidRequestError(
-                f"the report log of an earlier sender differs from {metric.schema.code!r}: {refused.message}"
-            ) from refused
+        await make_metric(client, schema)
+    except InvalidRequestError as refused:
+        raise InvalidRequestError(
+            f"the report log for {metric.schema.code!r} can't be made, or that of an earlier sender differs: {refused.message}"
+        ) from refused
 
 
 def id_of(kind: SenderKind, url: str, metric_uid: int, event_name: str, name: str, secret: str) -> str:

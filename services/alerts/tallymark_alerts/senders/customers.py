@@ -7,6 +7,8 @@ These records are in the coordinator, whose capacity is small, so there are few 
 
 from __future__ import annotations
 
+from collections import Counter
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -49,17 +51,22 @@ class CustomerCatalog(Catalog):
     def __init__(self, coordinator: Coordinator) -> None:
         super().__init__(coordinator, CUSTOMERS)
         self._shelves: dict[bytes, Shelf] = {}
+        self._counts: Counter[str] = Counter()  # of accounts, by customer
 
     def on_put(self, item: KeyValue) -> None:
         """Take a new or changed record."""
-        try:
+        self.on_delete(item)
+        with suppress(RemoteProtocolError):
             self._shelves[item.key] = decode_shelf(item)
-        except RemoteProtocolError:
-            self._shelves.pop(item.key, None)
+            self._counts.update(self._shelves[item.key].values())
 
     def on_delete(self, item: KeyValue) -> None:
         """Drop a deleted record."""
-        self._shelves.pop(item.key, None)
+        self._counts.subtract(self._shelves.pop(item.key, {}).values())
+
+    def account_count(self, customer: str) -> int:
+        """Return how many accounts have a customer."""
+        return self._counts[customer]
 
     def get(self, account_id: int) -> str:
         """Return an account's customer; "" where it has none."""

@@ -13,7 +13,6 @@ from tallymark_alerts.senders.ports import Answer, Outlet, Report, Verdict
 from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.limits import SENDER_RESEND_NS
-from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.system.clock import Clock, TestClock
 
 ATTEMPTS_MAX: Final = 5  # at a report in one run
@@ -120,12 +119,12 @@ class Dispatch:
         """
         report = Report(
             self._identify(plan),
-            plan.account_id if plan.payer is None else plan.payer,
+            plan.named_id,
             account,
             customer,
             plan.hour,
             plan.amount,
-            plan.time_ns or plan.hour.end_ns - SECOND_NS,
+            plan.usage_ns,
         )
         answer, may_be_taken = Answer(Verdict.LATER), False
         first_ns = 0  # when the first attempt was made

@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from tallymark_alerts.senders import cloudevents, stripe
-from tallymark_alerts.senders.feedback import Feedback, FeedbackSources, StripeFeedback
+from tallymark_alerts.senders.feedback import Feedback, FeedbackSources
 from tallymark_alerts.senders.ports import Answer, Report
 from tallymark_alerts.senders.records import Sender
+from tallymark_alerts.senders.stripe_feedback import StripeFeedback
 from tallymark_protocol.definitions.senders import STRIPE_URL, SenderKind
 from tallymark_protocol.limits import VALUE_MAX
 

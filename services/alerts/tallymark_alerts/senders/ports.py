@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 
 from tallymark_alerts.senders.payers import Payers
 from tallymark_alerts.senders.report_log import NO_MARKS, Filed, Marks, PlannedReport, Refusal, Step
+from tallymark_alerts.senders.uninvoiced import Reasons
 from tallymark_protocol.periods.instants import Period
 
 
@@ -28,6 +29,7 @@ class Used(NamedTuple):
     has_negative: bool = False  # whether some values are below 0
     marks: Marks = NO_MARKS
     into_id: int | None = None  # the account into which the account is joined
+    withheld: int = 0  # overage that isn't payable, and that `amount` lacks
 
     @property
     def due(self) -> int:
@@ -63,6 +65,10 @@ class SenderUsage(Protocol):
 
         The usage is never older than the report log: else a report would take back usage that another one has just sent.
         """
+        ...
+
+    async def reported(self, span: Period) -> dict[int, Used]:
+        """Return every account with entries in the report log in a span of time, without its usage."""
         ...
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
@@ -105,6 +111,14 @@ class SenderUsage(Protocol):
         """Store that a report was sent, and doesn't count. Call `rejections.take_back`, which sees that this is so."""
         ...
 
+    async def list_uninvoiced(self, reasons: Reasons) -> None:
+        """Add reports to the list of those that are on no invoice, or take them off it."""
+        ...
+
+    async def uninvoiced(self, span: Period) -> dict[int, Used]:
+        """Return by account the sum of that list in a span of time."""
+        ...
+
 
 class Customers(Protocol):
     """The stored customers of accounts."""
@@ -115,6 +129,10 @@ class Customers(Protocol):
 
     def get(self, account_id: int) -> str:
         """Return an account's customer; "" where it has none."""
+        ...
+
+    def account_count(self, customer: str) -> int:
+        """Return how many accounts have a customer."""
         ...
 
 

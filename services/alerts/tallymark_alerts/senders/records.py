@@ -14,9 +14,10 @@ from typing import Final
 import msgspec
 
 from tallymark_alerts.webhooks.coordinator_records import RecordCatalog
-from tallymark_protocol.definitions.senders import SenderKind, ledger_code
+from tallymark_protocol.definitions.senders import SenderKind, ledger_code, reported_metric
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import SenderBacklog, SenderInfo, UnclearReport
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_runtime.cluster.records import SENDERS, decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 
@@ -49,6 +50,11 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     sends_units: bool = False
 
     @property
+    def is_overage(self) -> bool:
+        """Whether the sender reports a feature's overage, or the adjustments of that."""
+        return kind_of(reported_metric(self.metric_code)) is MetricKind.OVERAGE
+
+    @property
     def scale(self) -> int:
         """The number that the endpoint gets for one unit of the metric."""
         return 1 if self.sends_units or self.kind != "stripe" else int(10 ** (self.decimals or 0))
@@ -68,6 +74,10 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     unclear_count: int = 0
     notes: list[str] = []
     heard_ns: int = 0  # up to when it is known which reports Stripe has rejected after it had taken them
+    shared: SenderBacklog = SenderBacklog()
+    withheld: SenderBacklog = SenderBacklog()
+    uninvoiced: SenderBacklog = SenderBacklog()
+    invoices_ns: int = 0  # up to when the reports were checked against Stripe's billing periods
 
 
 def sender_key(sender_id: str) -> bytes:
@@ -116,6 +126,9 @@ def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
         unknown=state.unknown,
         refused=state.refused,
         expired=state.expired,
+        shared=state.shared,
+        withheld=state.withheld,
+        uninvoiced=state.uninvoiced,
         unclear=state.unclear,
         unclear_count=state.unclear_count,
         notes=state.notes if sender.scale == 1 else [*state.notes, scaled],

@@ -1,6 +1,6 @@
 """Records in the report log the usage that Stripe accepted and later rejected, so that the usage is due again.
 
-Stripe is polled for its error reports (`error_reports`) every minute: polling needs no setup, and also finds errors from a time
+Stripe is polled for its error reports (`error_reports`) after reports: polling needs no setup, and also finds errors from a time
 when no sender was running. An error report names some of the rejected identifiers, and only counts the rest. The error
 determines how the rest are found:
 
@@ -22,15 +22,15 @@ from urllib.parse import quote
 from tallymark_alerts.senders import error_reports
 from tallymark_alerts.senders.error_reports import NO_CUSTOMER, Cause, ErrorReport
 from tallymark_alerts.senders.meters import METER_CODES, Meter, rejects_all
+from tallymark_alerts.senders.poll_times import RejectionPolls
 from tallymark_alerts.senders.ports import Outlet, SenderUsage, Written
 from tallymark_alerts.senders.report_log import Fate, Filed, Refusal, Step, parse_identifier
 from tallymark_alerts.senders.stripe_meter import OwnMeter
-from tallymark_alerts.senders.stripe_queries import REFUSED_NS, UntoldError, ask, wait_ns_of
+from tallymark_alerts.senders.stripe_queries import OVERLAP_NS, REFUSED_NS, UntoldError, ask, wait_ns_of
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.periods.instants import SECOND_NS, Period
 
 CUSTOMER_PREFIX: Final = "cus_"  # of Stripe's customers
-_OVERLAP_NS: Final = 600 * SECOND_NS  # which is asked for again: a list may lack the last events
 _DELAY_NS: Final = 3_600 * SECOND_NS  # between a report's arrival at Stripe and its validation, at most
 _SKEW_NS: Final = 5 * SECOND_NS  # between Stripe's clock and this one
 _PAGES_MAX: Final = 50  # that are read at a time
@@ -103,6 +103,7 @@ class Rejections:
         self._meter = meter
         self._clean = clean
         self._retried_ns = retried_ns
+        self._polls = RejectionPolls()
         self._listed_ns = heard_ns  # up to when error reports were listed
         self._ask_ns = 0  # when Stripe is asked next
         self._done: set[str] = set()  # ids of error reports within the time that is asked for again
@@ -114,11 +115,16 @@ class Rejections:
         self._customers: dict[str, _Customer] = {}
         self._meters: list[Meter] | None = None  # with the sender's event name
 
+    def note_report(self, now_ns: int) -> None:
+        """Note that a report was sent, or may have been."""
+        self._polls.note_report(now_ns)
+
     async def follow(self, now_ns: int, span: Period) -> None:
         """Take in what is new. `span` has all usage that may be sent again. Raises as `SenderUsage` does."""
-        if now_ns < self._ask_ns:
+        if now_ns < self._ask_ns or not self._polls.is_due(now_ns, heard_ns=self.heard_ns):
             return
-        start_ns = max(self._listed_ns - _OVERLAP_NS, now_ns - error_reports.KEPT_NS)
+        self._polls.note_poll(now_ns, has_found=False)
+        start_ns = max(self._listed_ns - OVERLAP_NS, now_ns - error_reports.KEPT_NS)
         end_ns = now_ns if len(self._unresolved) < _UNRESOLVED_MAX else start_ns
         try:
             while (found := await self._list(start_ns, end_ns)) is None:
@@ -132,6 +138,7 @@ class Rejections:
         self._meters = None
         waiting = self._unresolved if now_ns >= self._resolve_ns else {}
         new = {one.id: one for one in found if one.id not in self._done and one.id not in self._unresolved}
+        self._polls.note_poll(now_ns, has_found=bool(new))
         for report in sorted([*waiting.values(), *new.values()], key=lambda one: one.created_ns):
             try:
                 await self._take_in(report, span)

@@ -99,6 +99,16 @@ class PlannedReport(NamedTuple):
         """Its name among the reports of its account."""
         return f"{self.hour.start_ns // SECOND_NS}/{self.number}"
 
+    @property
+    def usage_ns(self) -> int:
+        """The time that the endpoint gets."""
+        return self.time_ns or self.hour.end_ns - SECOND_NS
+
+    @property
+    def named_id(self) -> int:
+        """The account that the report names."""
+        return self.account_id if self.payer is None else self.payer
+
 
 class Fate(enum.Enum):
     """What became of a report."""

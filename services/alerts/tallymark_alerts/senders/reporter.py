@@ -19,7 +19,7 @@ from typing import Final
 from tallymark_alerts.senders.clock_stops import ClockStops
 from tallymark_alerts.senders.dispatch import HOLD_NS, Dispatch, Suspension
 from tallymark_alerts.senders.due_hours import Tasks, days_of, hours_of_all, hours_of_one, tasks_of_day
-from tallymark_alerts.senders.feedback import FeedbackSources
+from tallymark_alerts.senders.feedback import FeedbackSources, Progress
 from tallymark_alerts.senders.kinds import KINDS
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import Customers, Outlet, SenderUsage, UsageSpan, Verdict, Written
@@ -66,7 +66,7 @@ class Reporter:
         customers: of accounts.
         clock: the time.
         rng: for jitter.
-        heard_ns: up to when it is known which reports Stripe has rejected after it had taken them.
+        progress: up to when an earlier process has followed the endpoint.
 
     Attributes:
         tally: what the last scan of all accounts has found, less what was reported since. It is complete at any moment.
@@ -84,7 +84,7 @@ class Reporter:
         customers: Customers,
         clock: Clock,
         rng: random.Random,
-        heard_ns: int = 0,
+        progress: Progress = Progress(),  # noqa: B008 - it can't change
     ) -> None:
         self.tally = Tally()
         self.trouble = ""
@@ -100,7 +100,7 @@ class Reporter:
         self._surveyor = Surveyor(sender, zone, usage)
         self._dispatch = Dispatch(self._identifier, outlet, clock, rng)
         self._feedback = self._kind.feedback(
-            FeedbackSources(sender_id, sender, zone, usage, outlet, customers, heard_ns)
+            FeedbackSources(sender_id, sender, zone, usage, outlet, customers, progress)
         )
         # By account and kind of span: how many rejected reports have a known cause.
         self._rejected: dict[tuple[int, bool], int] = {}
@@ -116,9 +116,9 @@ class Reporter:
         return self._dispatch.stopped or self._feedback.stopped
 
     @property
-    def heard_ns(self) -> int:
-        """Up to when it is known which reports Stripe has rejected after it had taken them."""
-        return self._feedback.heard_ns
+    def progress(self) -> Progress:
+        """Up to when the endpoint's feedback is known."""
+        return self._feedback.progress
 
     @property
     def notes(self) -> list[str]:
@@ -143,7 +143,12 @@ class Reporter:
     def next_stop_ns(self, *, is_first: bool) -> int:
         """Return when a test clock has to stop for the next run. `is_first`: the clock is about to move."""
         is_failing = bool(self.tally.last_error and self.tally.accounts_behind) and not self.is_paused
-        return self._stops.next_ns(self._clock.now_ns(), is_first=is_first, is_failing=is_failing)
+        return self._stops.next_ns(
+            self._clock.now_ns(),
+            is_first=is_first,
+            is_failing=is_failing,
+            period_ends=self._feedback.all_period_ends,
+        )
 
     def end(self) -> None:
         """Send nothing more. A run in progress ends, and takes back what it has planned and not sent."""
@@ -158,26 +163,26 @@ class Reporter:
         if await self._feedback.poll_rejections(self._clock.now_ns()):
             self._dispatch.is_halted = True
 
-    async def run(self, corrections: Corrections = Corrections()) -> Tally:  # noqa: B008 - it can't change
+    async def run(self, corrections: Corrections = Corrections(), *, sender_count: int = 1) -> Tally:  # noqa: B008
         """Run the sender once, and return what it found.
 
         Args:
             corrections: of the metric, read before this call.
+            sender_count: of the cluster.
 
         Raises:
             TallymarkError: the cluster can't answer.
         """
         self.idle.clear()
         try:
-            return await self._run(corrections)
+            return await self._run(corrections, sender_count)
         finally:
             self.idle.set()
 
-    async def _run(self, corrections: Corrections) -> Tally:
+    async def _run(self, corrections: Corrections, sender_count: int) -> Tally:
         now_ns = self._clock.now_ns()
         tally = Tally(now_ns)
-        tally.last_error = self.tally.last_error
-        await self._feedback.poll_settings(now_ns)
+        tally.last_error, tally.uninvoiced = self.tally.last_error, self.tally.uninvoiced
         self._dispatch.begin(tally, is_paused=self.is_paused)
         self._undone.clear()
         self._month_ends.clear()
@@ -187,6 +192,9 @@ class Reporter:
         await self._feedback.refresh_customers()
         for surveyed in work:
             await self._learn_refusals(surveyed)
+        await self._feedback.prepare(tally, has_work=self._has_work(work, tally), sender_count=sender_count)
+        self._dispatch.is_halted |= self.is_paused
+        for surveyed in work:
             for account_id in surveyed.tasks:
                 self._customer(tally, account_id)
             await self._find_open(surveyed, tally)
@@ -197,7 +205,20 @@ class Reporter:
             await self._scan(*surveyed)
             if not self._dispatch.is_halted and not surveyed.scan.is_expired:
                 self._surveyor.compared(corrections, surveyed, self._undone)
+        await self._feedback.finish(tally)
         return tally
+
+    def _has_work(self, work: Sequence[Surveyed], tally: Tally) -> bool:
+        """Return whether a run may send a report. Usage that waits for a person causes no reads of the endpoint."""
+        return not self._dispatch.is_halted and any(
+            (customer := self._feedback.customer(tally.stayed.get(one, one), tally.names[one])) is not None
+            and not self._dispatch.is_held(one, customer)
+            and not (one in self.tally.shared and self._feedback.is_shared(customer))
+            and bool(task.used.due or task.is_thorough)
+            for scan, tasks in work
+            if not scan.is_expired
+            for one, task in tasks.items()
+        )
 
     async def _learn_refusals(self, surveyed: Surveyed) -> None:
         """Leave accounts alone whose reports Stripe has rejected later, also where an earlier process has found that."""
@@ -243,15 +264,22 @@ class Reporter:
         """Report usage up to the end of a billing period at once: its invoice may be final before the hour is over."""
         hour = hour_of(now_ns - DELAY_NS, self._zone)
         past = Period(hour.start_ns, now_ns - DELAY_NS)
-        if self._dispatch.is_halted or not self._feedback.has_period_ends(past):
+        ended = Period(past.start_ns, past.end_ns + 1)  # with a period that ends at `past.end_ns`
+        if self._dispatch.is_halted or not self._feedback.all_period_ends(ended):
             return
-        for account_id, used in (await self._usage.totals(past)).items():
-            if self._sender.account_ids and account_id not in self._sender.account_ids:
-                continue
+        chosen = self._sender.account_ids
+        found = {
+            account_id: used
+            for account_id, used in (await self._usage.totals(past)).items()
+            if (used.amount or used.marks.planned) and (not chosen or account_id in chosen)
+        }
+        for account_id, used in found.items():
             self.tally.name(account_id, used)
+            self._feedback.note_payer(self.tally.stayed.get(account_id, account_id), used.account)
+        for account_id in found:
             customer = self._customer(self.tally, account_id)
-            if customer and self._feedback.period_ends(customer, past):
-                await self._report_periods(account_id, customer, hour, past.end_ns, is_open=True)
+            if customer and (cuts := self._feedback.period_ends(customer, ended)):
+                await self._report_parts(account_id, customer, hour, cuts, is_open=True)
 
     async def _scan(self, scan: ScanSpan, tasks: Tasks) -> None:
         """Report what accounts have to report in a span."""
@@ -322,12 +350,8 @@ class Reporter:
                     is_done = False
                     continue
                 hour = hour._replace(marks=hour.marks._replace(ended=hour.marks.planned))
-            cuts = self._month_ends_in(account_id, hour.span)
-            if customer is not None and (
-                cuts or (hour.due and self._feedback.period_ends(customer, hour.span))
-            ):
-                await self._report_periods(account_id, customer, hour.span, hour.span.end_ns)
-                if cuts and not await self._report_months(account_id, customer, hour.span, cuts):
+            if customer is not None and (cuts := self._cuts(account_id, customer, hour.span)):
+                if not await self._report_parts(account_id, customer, hour.span, cuts):
                     is_done = False
                     continue
                 (hour,) = await self._usage.parts(account_id, hour.span, "hour")
@@ -357,6 +381,9 @@ class Reporter:
         if customer is None:
             tally.unknown.add(account_id)
             return None
+        if self._feedback.is_shared(customer):
+            tally.shared[account_id] = customer
+            return None
         return None if self._dispatch.is_held(account_id, customer) else customer
 
     async def _learn_month_ends(self, scan: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
@@ -367,11 +394,15 @@ class Reporter:
             if ends := await self._usage.month_ends(self.tally.stayed.get(account_id, account_id), span):
                 self._month_ends[account_id] = ends
 
-    def _month_ends_in(self, account_id: int, span: Period) -> list[int]:
-        return [one for one in self._month_ends.get(account_id, ()) if span.start_ns < one < span.end_ns]
+    def _cuts(self, account_id: int, customer: str, span: Period) -> list[int]:
+        """Return when an account's months, or its customer's billing periods, end within a span."""
+        months = [one for one in self._month_ends.get(account_id, ()) if span.start_ns < one < span.end_ns]
+        return sorted({*months, *self._feedback.period_ends(customer, span)})
 
-    async def _report_months(self, account_id: int, customer: str, hour: Period, cuts: Sequence[int]) -> bool:
-        """Report the usage of an hour up to the end of each month in it. Return whether nothing is left of that."""
+    async def _report_parts(
+        self, account_id: int, customer: str, hour: Period, cuts: Sequence[int], *, is_open: bool = False
+    ) -> bool:
+        """Report the usage of an hour up to each of its cuts. Return whether nothing is left of that. `is_open`: the hour goes on."""
         for end_ns in cuts:
             filed = await self._usage.filed(account_id, hour)
             if any(one.fate is Fate.OPEN for one in filed):
@@ -383,32 +414,14 @@ class Reporter:
                 if sent and not earlier:  # the hour may have been reported whole, and invoiced
                     (whole,) = await self._usage.parts(account_id, hour, "hour")
                     due = sorted((0, due, whole.due))[1]
+                if is_open:  # no scan of all accounts has found that this is due
+                    self.tally.add(account_id, due)
                 left: list[UsageSpan] | None = [part._replace(amount=part.marks.amount + due)] if due else []
                 while left:
                     left = await self._report(account_id, customer, left)
                 if left is None:
                     return False
         return True
-
-    async def _report_periods(
-        self, account_id: int, customer: str, hour: Period, until_ns: int, *, is_open: bool = False
-    ) -> None:
-        """Report the usage of an hour up to the end of each billing period in it. `is_open` says that the hour goes on."""
-        filed = await self._usage.filed(account_id, hour)
-        if any(one.fate is Fate.OPEN for one in filed):
-            return
-        covered_ns = max((one.plan.hour.end_ns for one in filed if one.fate is Fate.SENT), default=0)
-        for end_ns in self._feedback.period_ends(customer, hour):
-            if covered_ns <= end_ns <= until_ns:
-                span = Period(hour.start_ns, end_ns)
-                left = [part for part in await self._usage.parts(account_id, span, "hour") if part.due]
-                if is_open:  # no scan of all accounts has found that this is due
-                    self.tally.add(account_id, sum(part.due for part in left))
-                while left:
-                    found = await self._report(account_id, customer, left)
-                    if found is None:
-                        return
-                    left = found
 
     # ------------------------------------------------------------ reports
 
@@ -421,7 +434,7 @@ class Reporter:
         plans = []
         for hour in hours:
             plan = await self._plan(account_id, customer, hour)
-            if plan is None:
+            if plan is None or not self._feedback.may_send(plan, self._clock.now_ns()):
                 return None
             plans.append(plan)
         written = await self._usage.write([(plan, Step.PLANNED) for plan in plans])
@@ -442,6 +455,9 @@ class Reporter:
                 is_well = False
                 if not answer.may_be_taken:
                     steps.append((plan, Step.WITHDRAWN))
+        await self._feedback.note_sent(
+            [plan for plan, step in steps if step is Step.SENT], self._clock.now_ns()
+        )
         await self._usage.write(steps)
         if not is_well:
             return None
@@ -475,13 +491,7 @@ class Reporter:
         """Return the time that a report carries; 0 for the last second of its hour."""
         if self._sender.report_time == "end":
             return 0
-        return max(
-            [
-                span.start_ns,
-                *self._feedback.period_ends(customer, span),
-                *self._month_ends_in(account_id, span),
-            ]
-        )
+        return max([span.start_ns, *self._cuts(account_id, customer, span)])
 
     async def _settle(self, account_id: int, customer: str | None, hour: UsageSpan) -> bool:
         """Find out what became of the open report of an hour. Return whether the endpoint has it."""
@@ -505,5 +515,6 @@ class Reporter:
         if answer.verdict is not Verdict.TAKEN:
             return False
         self.tally.sent(plan)
+        await self._feedback.note_sent([plan], self._clock.now_ns())
         await self._usage.write([(plan, Step.SENT)])
         return True

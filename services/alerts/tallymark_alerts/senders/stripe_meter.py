@@ -16,18 +16,20 @@ _PAGES_MAX: Final = 100  # that are read at a time
 
 
 class OwnMeter:
-    """Checks whether the meter fits, before the first report and each hour.
+    """Checks whether the meter fits, at the start and each hour with reports.
 
     Args:
         outlet: the way to Stripe.
         event_name: of the meter.
 
     Attributes:
+        id: of the meter; "" if nobody knows it.
         fault: why nothing can be reported; "" if something can, or if nobody knows.
         problem: what people should know, though reports go on.
     """
 
     def __init__(self, outlet: Outlet, event_name: str) -> None:
+        self.id = ""
         self.fault = ""
         self.problem = ""
         self._outlet = outlet
@@ -44,6 +46,7 @@ class OwnMeter:
             self.problem = f"can't check whether Stripe's meter sums the reports: {error}"
             self._ask_ns = now_ns + wait_ns_of(error)
             return
+        self.id = next((one.id for one in found if one.status == "active"), "")
         self.fault = meters.fault_of(found, self._event_name)
         self.problem = meters.caveat_of(found, self._event_name)
         self._ask_ns = now_ns + _EVERY_NS

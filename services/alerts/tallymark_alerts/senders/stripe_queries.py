@@ -8,6 +8,7 @@ from tallymark_alerts.senders.ports import Outlet
 from tallymark_protocol.periods.instants import SECOND_NS
 
 REFUSED_NS: Final = 3_600 * SECOND_NS  # for which Stripe isn't asked again once it has refused to answer
+OVERLAP_NS: Final = 600 * SECOND_NS  # which is asked for again: a list may lack the last events
 _REFUSALS: Final = frozenset({401, 403, 404, 405, 501})
 
 

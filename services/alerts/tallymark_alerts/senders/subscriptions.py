@@ -1,115 +1,268 @@
-"""Reads the ends of customers' billing periods from Stripe's lists of subscriptions and events. Pure.
+"""Reads the states of subscriptions, and their invoices, from Stripe's lists. Pure.
 
-A period ends when its subscription's next period begins (https://docs.stripe.com/api/subscriptions/list), or when the
-subscription ends, which Stripe reports in an event (https://docs.stripe.com/api/events/list).
+See https://docs.stripe.com/api/subscriptions/list and https://docs.stripe.com/api/events/list. An event has the API version of
+its creation. Before the version 2025-03-31.basil, the period belongs to the subscription and not to its items, and an invoice
+names its subscription directly.
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, TypeVar
-from urllib.parse import urlencode
+from typing import Final, Generic, NamedTuple, TypeVar
+from urllib.parse import quote, urlencode
 
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.instants import SECOND_NS, Period
 
-_ENDED: Final = "customer.subscription.deleted"
+_SUBSCRIPTION_TYPES: Final = tuple(
+    f"customer.subscription.{one}" for one in ("created", "updated", "deleted")
+)
+_INVOICE_TYPES: Final = ("invoice.created", "invoice.finalized")
 _PAGE: Final = 100  # entries of a page, which Stripe allows at most
 
 T = TypeVar("T")
 
 
-class End(NamedTuple):
-    """The end of a billing period."""
+class Item(NamedTuple):
+    """A price of a subscription, in its current period."""
 
-    customer: str
+    price: str
+    meter: str  # its id; "" for a licensed price
+    period: Period
+    created_ns: int
+
+
+class Snapshot(NamedTuple):
+    """A subscription's state from an instant on."""
+
     time_ns: int
+    items: tuple[Item, ...]
+    anchor_ns: int
+    is_trial: bool
+    ended_ns: int  # 0: it runs
+
+
+class Subscription(NamedTuple):
+    """A subscription, as a list or an event shows it."""
+
+    id: str
+    customer: str
+    start_ns: int
+    is_backdated: bool
+    is_flexible: bool | None  # its billing mode; None: the API version doesn't say
+    state: Snapshot
+    former: Snapshot | None = None  # the state before an event that has changed the items or their periods
+
+
+class Invoice(NamedTuple):
+    """An invoice of a subscription."""
+
+    id: str
+    subscription: str
+    created_ns: int
+    has_grace: bool  # whether it bills the usage that arrives until it is finalised
+    finalises_ns: int  # when it was finalised, or is scheduled to be; 0: neither
+
+
+class StripeEvent(NamedTuple):
+    """An event about a subscription or its invoice."""
+
+    id: str
+    time_ns: int
+    about: Subscription | Invoice
+
+
+class _Recurring(msgspec.Struct):
+    meter: str | None = None
+
+
+class _Price(msgspec.Struct):
+    id: str = ""
+    recurring: _Recurring | None = None
 
 
 class _Item(msgspec.Struct):
+    price: _Price = msgspec.field(default_factory=_Price)
+    created: int = 0
     current_period_start: int = 0
+    current_period_end: int = 0
 
 
-class _Items(msgspec.Struct):
-    data: list[_Item] = []
-
-
-class _Subscription(msgspec.Struct):
-    id: str
-    customer: str
-    start_date: int = 0
-    ended_at: int | None = None
-    items: _Items = msgspec.field(default_factory=_Items)
-
-
-class _Subscriptions(msgspec.Struct):
-    data: list[_Subscription]
+class _Page(msgspec.Struct, Generic[T]):
+    data: list[T]
     has_more: bool = False
 
 
+class _Mode(msgspec.Struct):
+    type: str = ""
+
+
+class _Changeable(msgspec.Struct, kw_only=True):
+    """The fields of a subscription that an event's `previous_attributes` may have."""
+
+    items: _Page[_Item] | None = None
+    status: str | None = None
+    billing_cycle_anchor: int | None = None
+    current_period_start: int | None = None
+    current_period_end: int | None = None
+
+
+class _Subscription(_Changeable):
+    id: str
+    customer: str
+    created: int = 0
+    start_date: int = 0
+    ended_at: int | None = None
+    billing_mode: _Mode | None = None
+
+
+class _Details(msgspec.Struct):
+    subscription: str | None = None
+
+
+class _Parent(msgspec.Struct):
+    subscription_details: _Details | None = None
+
+
+class _Transitions(msgspec.Struct):
+    finalized_at: int | None = None
+
+
+class _Invoice(msgspec.Struct):
+    id: str
+    created: int
+    billing_reason: str | None = None
+    subscription: str | None = None
+    parent: _Parent | None = None
+    automatically_finalizes_at: int | None = None
+    status_transitions: _Transitions = msgspec.field(default_factory=_Transitions)
+
+
 class _Data(msgspec.Struct):
-    object: _Subscription
+    object: msgspec.Raw
+    previous_attributes: msgspec.Raw = msgspec.Raw(b"null")
 
 
 class _Event(msgspec.Struct):
     id: str
+    type: str
+    created: int
     data: _Data
 
 
-class _Events(msgspec.Struct):
-    data: list[_Event]
-    has_more: bool = False
-
-
-def renewed(span: Period, after: str = "") -> str:
-    """Return the path of a page of subscriptions whose present period has begun within a span, not at its bounds."""
-    asked = {
-        "status": "all",
-        "current_period_start[gt]": span.start_ns // SECOND_NS,
-        "current_period_start[lt]": span.end_ns // SECOND_NS,
-    }
+def subscriptions_path(renewed: Period | None, after: str) -> str:
+    """Return the path of a page of all subscriptions, or of those whose current period has begun within a span."""
+    asked: dict[str, object] = {"status": "all"}
+    if renewed is not None:
+        asked["current_period_start[gt]"] = renewed.start_ns // SECOND_NS - 1
+        asked["current_period_start[lt]"] = renewed.end_ns // SECOND_NS + 1
     return f"/v1/subscriptions?{_query(asked, after)}"
 
 
-def read_renewed(body: bytes) -> tuple[list[End], str]:
-    """Return the periods that ended where others have begun, and after which entry the next page begins; "" for none.
+def read_subscriptions(now_ns: int, body: bytes) -> tuple[list[Subscription], str]:
+    """Return the subscriptions on a page, and after which entry the next page begins; "" for none.
 
-    The first period of a subscription follows none. Raises RemoteProtocolError.
+    Raises:
+        RemoteProtocolError: the page is none of Stripe's.
     """
-    page = _decode(body, _Subscriptions)
-    found = {
-        End(one.customer, item.current_period_start * SECOND_NS)
-        for one in page.data
-        for item in one.items.data
-        if item.current_period_start > one.start_date
+    page = _decode(body, _Page[_Subscription])
+    following = page.data[-1].id if page.has_more and page.data else ""
+    return [_subscription(one, now_ns) for one in page.data], following
+
+
+def subscription_path(subscription_id: str) -> str:
+    """Return the path of one subscription."""
+    return f"/v1/subscriptions/{quote(subscription_id, safe='')}"
+
+
+def read_is_flexible(body: bytes) -> bool:
+    """Return whether a subscription has the flexible billing mode. Raises RemoteProtocolError."""
+    return bool(_subscription(_decode(body, _Subscription), 0).is_flexible)
+
+
+def events_path(start_ns: int, after: str) -> str:
+    """Return the path of a page of events from an instant on, the newest first."""
+    asked: dict[str, object] = {
+        f"types[{number}]": name for number, name in enumerate((*_SUBSCRIPTION_TYPES, *_INVOICE_TYPES))
     }
-    return sorted(found), page.data[-1].id if page.has_more and page.data else ""
+    return f"/v1/events?{_query({**asked, 'created[gte]': start_ns // SECOND_NS}, after)}"
 
 
-def ended(span: Period, after: str = "") -> str:
-    """Return the path of a page of events about subscriptions that ended within a span."""
-    asked = {
-        "type": _ENDED,
-        "created[gte]": span.start_ns // SECOND_NS,
-        "created[lt]": span.end_ns // SECOND_NS,
-    }
-    return f"/v1/events?{_query(asked, after)}"
-
-
-def read_ended(body: bytes) -> tuple[list[End], str]:
-    """Return when subscriptions have ended; otherwise as `read_renewed`."""
-    page = _decode(body, _Events)
-    subscriptions = [event.data.object for event in page.data]
-    found = [End(one.customer, one.ended_at * SECOND_NS) for one in subscriptions if one.ended_at]
+def read_events(body: bytes) -> tuple[list[StripeEvent], str]:
+    """Return the events on a page; otherwise as `read_subscriptions`."""
+    page = _decode(body, _Page[_Event])
+    found = []
+    for event in page.data:
+        time_ns, data = event.created * SECOND_NS, event.data
+        about: Subscription | Invoice | None = None
+        if event.type in _SUBSCRIPTION_TYPES:
+            about = _changed(_decode(data.object, _Subscription), data.previous_attributes, time_ns)
+        elif event.type in _INVOICE_TYPES:
+            about = _invoice(_decode(data.object, _Invoice))
+        if about is not None:
+            found.append(StripeEvent(event.id, time_ns, about))
     return found, page.data[-1].id if page.has_more and page.data else ""
+
+
+def _changed(present: _Subscription, previous_attributes: msgspec.Raw, time_ns: int) -> Subscription:
+    found = _subscription(present, time_ns)
+    if bytes(previous_attributes) == b"null":
+        return found
+    previous = msgspec.structs.asdict(_decode(previous_attributes, _Changeable))
+    changes = {name: value for name, value in previous.items() if value is not None}
+    former = _snapshot(msgspec.structs.replace(present, **changes, ended_at=None), 0)
+    return found._replace(former=former if former.items != found.state.items else None)
+
+
+def _subscription(one: _Subscription, time_ns: int) -> Subscription:
+    start_s = one.start_date or one.created
+    return Subscription(
+        one.id,
+        one.customer,
+        start_s * SECOND_NS,
+        is_backdated=start_s < one.created,
+        is_flexible=None if one.billing_mode is None else one.billing_mode.type == "flexible",
+        state=_snapshot(one, time_ns),
+    )
+
+
+def _snapshot(one: _Subscription, time_ns: int) -> Snapshot:
+    items = tuple(
+        Item(
+            item.price.id,
+            (item.price.recurring and item.price.recurring.meter) or "",
+            Period(
+                (item.current_period_start or one.current_period_start or 0) * SECOND_NS,
+                (item.current_period_end or one.current_period_end or 0) * SECOND_NS,
+            ),
+            item.created * SECOND_NS,
+        )
+        for item in (one.items.data if one.items else ())
+    )
+    anchor_ns, ended_ns = (one.billing_cycle_anchor or 0) * SECOND_NS, (one.ended_at or 0) * SECOND_NS
+    return Snapshot(time_ns, items, anchor_ns, one.status == "trialing", ended_ns)
+
+
+def _invoice(one: _Invoice) -> Invoice | None:
+    details = one.parent and one.parent.subscription_details
+    subscription = details.subscription if details else one.subscription
+    if not subscription:
+        return None
+    return Invoice(
+        one.id,
+        subscription,
+        one.created * SECOND_NS,
+        has_grace=one.billing_reason == "subscription_cycle",
+        finalises_ns=(one.status_transitions.finalized_at or one.automatically_finalizes_at or 0) * SECOND_NS,
+    )
 
 
 def _query(asked: dict[str, object], after: str) -> str:
     return urlencode({**asked, "limit": _PAGE, **({"starting_after": after} if after else {})})
 
 
-def _decode(body: bytes, kind: type[T]) -> T:
+def _decode(body: bytes | msgspec.Raw, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -58,6 +58,7 @@ class Surveyor:
             for account_id, used in (await self._usage.totals(scan.span)).items():
                 if self._accounts and account_id not in self._accounts:
                     continue
+                tally.count(account_id, used, is_expired=scan.is_expired)
                 may_differ = not scan.is_expired and self._moves.may_hide(
                     corrections, account_id, used, voided.get(account_id, 0), is_day=scan.is_day
                 )

@@ -23,6 +23,11 @@ class Tally:
         left: what is still to be sent.
         expired: what is too old to be sent.
         unknown: the accounts without a customer.
+        shared: the accounts that share their customer, each with that customer.
+        payers: the names of the accounts that pay for usage which isn't too old to be sent.
+        has_reports: whether the report log has any report.
+        withheld: the overage that isn't payable.
+        uninvoiced: what was reported, and is on no invoice.
         refused: why the endpoint refuses an account.
         last_error: of the last failed report; "" if a later one was taken.
         seen_ns: when all accounts were scanned; 0: they weren't yet.
@@ -35,6 +40,11 @@ class Tally:
         self.left: dict[int, int] = {}
         self.expired: dict[int, int] = {}
         self.unknown: set[int] = set()
+        self.shared: dict[int, str] = {}
+        self.payers: dict[int, str] = {}
+        self.has_reports = False
+        self.withheld: dict[int, int] = {}
+        self.uninvoiced: dict[int, Used] = {}
         self.refused: dict[int, str] = {}
         self.last_error = ""
         self._unclear: list[PlannedReport] = []
@@ -56,6 +66,15 @@ class Tally:
             self.stayed.pop(account_id, None)
         else:
             self.stayed[account_id] = used.into_id
+
+    def count(self, account_id: int, used: Used, *, is_expired: bool) -> None:
+        """Take an account's figures of one span, whether or not anything is due."""
+        self.has_reports |= used.marks.planned > 0
+        if used.amount and not is_expired:
+            self.payers[account_id if used.into_id is None else used.into_id] = used.account
+        if used.withheld:
+            self.name(account_id, used)
+            self.withheld[account_id] = self.withheld.get(account_id, 0) + used.withheld
 
     def unclear(self, plan: PlannedReport) -> None:
         """Take a report of which nobody knows whether the endpoint has it."""
@@ -83,6 +102,9 @@ class Tally:
             unknown=self._backlog({one: self.left.get(one, 0) for one in self.unknown}),
             refused=self._backlog({one: self.left.get(one, 0) for one in self.refused}),
             expired=self._backlog(self.expired),
+            shared=self._backlog({one: self.left.get(one, 0) for one in self.shared}, self.shared),
+            withheld=self._backlog(self.withheld, {}),
+            uninvoiced=self._backlog({one: used.amount for one, used in self.uninvoiced.items()}, {}),
             unclear=[
                 UnclearReport(
                     identifier=identifier_of(sender_id, ledger_uid, plan),
@@ -97,17 +119,18 @@ class Tally:
             unclear_count=len(self._unclear),
         )
 
-    def _backlog(self, amounts: dict[int, int]) -> SenderBacklog:
+    def _backlog(self, amounts: dict[int, int], causes: dict[int, str] | None = None) -> SenderBacklog:
+        causes = self.refused if causes is None else causes
         found = sorted(account for account, amount in amounts.items() if amount)
         return SenderBacklog(
             int128.to_bytes(sum(amounts[account] for account in found)),
             len(found),
-            [self._example(account) for account in found[:EXAMPLES_MAX]],
+            [self._example(account, causes.get(account)) for account in found[:EXAMPLES_MAX]],
         )
 
-    def _example(self, account_id: int) -> str:
-        name = self.names.get(account_id, str(account_id))
-        cause = self.refused.get(account_id)
+    def _example(self, account_id: int, cause: str | None) -> str:
+        listed = self.uninvoiced.get(account_id)
+        name = self.names.get(account_id, str(account_id)) if listed is None else listed.account
         return name if cause is None else f"{name}: {cause}"
 
 

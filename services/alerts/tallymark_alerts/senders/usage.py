@@ -6,14 +6,11 @@ account a report names.
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from fractions import Fraction
+from contextlib import contextmanager
 from typing import Final
 
-from tallymark import AccountTotal, AlreadyExistsError, AsyncClient, Event, StoredEvent, TotalChange, Totals
-from tallymark.answers.corrections import change_of
+from tallymark import AccountTotal, AlreadyExistsError, AsyncClient, Event, StoredEvent, Totals
 from tallymark.answers.feature_usage import is_unknown_call
 from tallymark.cluster.erasures import unless_erased
 from tallymark.connections.calls import some_at_once
@@ -31,8 +28,9 @@ from tallymark_alerts.senders.report_log import (
     event_of,
     filed_in,
 )
-from tallymark_protocol.definitions.senders import ledger_code, reported_metric
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_alerts.senders.uninvoiced import REASON, Reasons, list_schema, new_entries
+from tallymark_protocol.definitions.senders import ledger_code, reported_metric, uninvoiced_code
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     BeginsResult,
     BillingGet,
@@ -46,14 +44,11 @@ from tallymark_protocol.messages import (
     MetricBegins,
     OperationsCheck,
     OperationsRevision,
-    Settlement,
 )
+from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS, Period
-from tallymark_protocol.periods.zones import TIME_END_NS
 
 TIMEOUT_S: Final = 30.0  # of a call
-# By which a store's clock may be behind: no settlement is timed before the sender's start.
-_CLOCKS_NS: Final = 5 * SECOND_NS
 
 
 @contextmanager
@@ -64,6 +59,25 @@ def _unless_too_old() -> Iterator[None]:
     except InvalidRequestError as error:
         if not is_unknown_call(error):
             raise
+
+
+@contextmanager
+def _unless_unlisted() -> Iterator[None]:
+    """End a block that reads the list of uninvoiced reports, if the list doesn't exist: its first entry creates it."""
+    try:
+        yield
+    except TallymarkError as error:
+        if error.code != ErrorCode.UNKNOWN_METRIC:
+            raise
+
+
+async def make_metric(client: AsyncClient, schema: MetricSchema) -> None:
+    """Create a metric of a sender, or give the existing one new decimals. Raises InvalidRequestError if it differs otherwise."""
+    try:
+        await client.metrics.create(schema, timeout=TIMEOUT_S)
+    except AlreadyExistsError as error:
+        if not error.identical:
+            await client.metrics.update(schema, timeout=TIMEOUT_S)
 
 
 class ClusterUsage:
@@ -78,11 +92,19 @@ class ClusterUsage:
         self._terms: dict[int, list[JoinTerm]] = {}
         self._payers: dict[int, Payers] = {}
         self._joins_version = 0
+        self._has_list = False  # whether the metric of uninvoiced reports is known to exist
         # At the start of the run; None: operations don't matter.
         self._operations_revision: int | None = None
 
     async def totals(self, span: Period) -> dict[int, Used]:
         """Return every account that has usage, or entries in the report log, in a span of time."""
+        return await self._totals(span, has_usage=True)
+
+    async def reported(self, span: Period) -> dict[int, Used]:
+        """Return every account with entries in the report log in a span of time, without its usage."""
+        return await self._totals(span, has_usage=False)
+
+    async def _totals(self, span: Period, *, has_usage: bool) -> dict[int, Used]:
         # The report log first: the usage must not be older. A majority confirms the leader, so that no deposed one answers.
         marks: dict[int, Marks] = {}
         found: dict[int, Used] = {}
@@ -95,7 +117,8 @@ class ClusterUsage:
                 before = marks.get(row.account_id, NO_MARKS)
                 marks[row.account_id] = before.add(_step_of(row), row.value.count, row.value.sum)
                 found[row.account_id] = Used(row.account)
-        found |= await self._usage(span)
+        if has_usage:
+            found |= await self._usage(span)
         if version != self._joins_version:
             joins: JoinsResult = await self._client._call(
                 JoinList(None, reported_metric(self._sender.metric_code)), JoinsResult, TIMEOUT_S
@@ -165,9 +188,7 @@ class ClusterUsage:
 
     async def _usage(self, span: Period) -> dict[int, Used]:
         found = {}
-        async for row in self._client.list_totals(
-            self._sender.metric_code, span, alone=True, consistency="quorum", timeout=TIMEOUT_S
-        ):
+        async for row in self._listed(span):
             value = row.value
             has_negative = not self._sender.is_count and value.min is not None and value.min < 0
             found[row.account_id] = Used(row.account, self._amount(value), value.count, has_negative)
@@ -251,6 +272,37 @@ class ClusterUsage:
     async def reject(self, plan: PlannedReport, refusal: Refusal) -> None:
         """Store that a report was sent, and doesn't count."""
         await self._store([event_of(self._sender_id, plan, Step.REJECTED, refusal)])
+        await self.list_uninvoiced({plan: None})
+
+    async def list_uninvoiced(self, reasons: Reasons) -> None:
+        """Add reports to the list of those that are on no invoice, or take them off it."""
+        code, times = uninvoiced_code(self._sender_id), [plan.usage_ns for plan in reasons]
+        if not self._has_list and any(reasons.values()):
+            report_log = await self._client.metrics.get(self._ledger, timeout=TIMEOUT_S)
+            await make_metric(self._client, list_schema(self._sender_id, report_log))
+            self._has_list = True
+        stored: list[tuple[object, str]] = []
+        with _unless_unlisted():
+            for account_id in sorted({plan.named_id for plan in reasons}):
+                events = self._client.list_events(
+                    account_id, min(times), max(times) + SECOND_NS, metric_code=code, timeout=TIMEOUT_S
+                )
+                stored += [(one.id, one.properties.get(REASON, "")) async for one in events]
+        if entries := list(new_entries(self._sender_id, reasons, stored)):
+            await self._store(entries)
+
+    async def uninvoiced(self, span: Period) -> dict[int, Used]:
+        """Return by account the sum of that list in a span of time."""
+        with _unless_unlisted():
+            rows = self._listed(span, uninvoiced_code(self._sender_id))
+            return {row.account_id: Used(row.account, row.value.sum) async for row in rows}
+        return {}
+
+    def _listed(self, span: Period, code: str = "") -> AsyncIterator[AccountTotal]:
+        """Return the totals of all accounts, by default of the sender's metric."""
+        return self._client.list_totals(
+            code or self._sender.metric_code, span, alone=True, consistency="quorum", timeout=TIMEOUT_S
+        )
 
     async def _store(self, events: Sequence[Event]) -> list[Written]:
         receipt = await self._client.ingest(events, timeout=TIMEOUT_S)
@@ -262,124 +314,6 @@ class ClusterUsage:
         for original in receipt.conflicts:
             written[original.index] = Written.CONFLICT
         return written
-
-
-class AmountUsage(ClusterUsage):
-    """The usage reader for a metric of amount times time.
-
-    Reports are whole numbers, and an hour's total isn't. So a span's amount is by how much the total of all time, rounded down, grows in
-    it. Amounts of hours add up to those of days then, and no fraction is lost.
-    """
-
-    async def _usage(self, span: Period) -> dict[int, Used]:
-        # A change that comes between the two questions moves less than one whole number.
-        before = {row.account_id: _exact(row.value) async for row in self._listed(Period(0, span.start_ns))}
-        return {
-            row.account_id: Used(
-                row.account,
-                _grown(before.get(row.account_id, 0), row.value),
-                row.value.count,
-                has_negative=row.value.count
-                > 0,  # the cells have no least value, and any change may be a removal
-            )
-            async for row in self._listed(span)
-        }
-
-    def _listed(self, span: Period) -> AsyncIterator[AccountTotal]:
-        return self._client.list_totals(
-            self._sender.metric_code, span, alone=True, consistency="quorum", timeout=TIMEOUT_S
-        )
-
-    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
-        client, code = self._client, self._sender.metric_code
-        earlier = await client.query(
-            account_id, code, Period(0, span.start_ns), alone=True, consistency="quorum", timeout=TIMEOUT_S
-        )
-        total, found = _exact(earlier.value), []
-        for part, value in await client.series(
-            account_id, code, span, unit=unit, alone=True, consistency="quorum", timeout=TIMEOUT_S
-        ):
-            found.append((part, _grown(total, value), value.count))
-            total += _exact(value)
-        return found
-
-
-def _exact(totals: Totals) -> Fraction:
-    assert totals.held is not None, "the metric is one over time"
-    return Fraction(totals.held.dividend, totals.held.divisor)
-
-
-def _grown(before: Fraction | int, totals: Totals) -> int:
-    return math.floor(before + _exact(totals)) - math.floor(before)
-
-
-class AdjustmentUsage(ClusterUsage):
-    """The usage reader for a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
-
-    def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
-        super().__init__(sender_id, sender, client)
-        self._earlier: dict[
-            int, JoinTerm
-        ] = {}  # by joined account for which an earlier release has made adjustments
-
-    def _terms_of(self, account_id: int) -> list[JoinTerm]:
-        """Return nothing for adjustments that are stored at the account whose bill they adjust."""
-        return [self._earlier[account_id]] if account_id in self._earlier else []
-
-    async def take_corrections(self) -> int:
-        """Settle the open adjustments, unless the sender is paused. Return 0: a settled adjustment never changes."""
-        sender, code = self._sender, reported_metric(self._sender.metric_code)
-        if sender.paused or self._client._server_ns() < sender.start_ns + _CLOCKS_NS:
-            return 0
-        found = await self._client.adjustments.list(code, timeout=TIMEOUT_S)
-        ids = [
-            one.id for one in found if not sender.account_ids or one.change.account_id in sender.account_ids
-        ]
-        if ids:
-            with suppress(
-                AlreadyExistsError
-            ):  # a credit note has come first; the next run settles the others
-                await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
-        return 0
-
-    async def _settled(self, account_id: int | None, span: Period) -> list[tuple[int, TotalChange]]:
-        """Return the changes that the sender has settled within a span, each with that instant."""
-        code = reported_metric(self._sender.metric_code)
-        own = []
-        for one in await self._client.adjustments._lines(code, account_id, TIMEOUT_S):
-            if one.settlement == Settlement("invoice", self._sender_id):
-                own.append((one.settled_ns, change_of(one.change)))
-                if one.payer is not None:
-                    self._earlier[one.change.account_id] = JoinTerm(
-                        one.change.account_id, *one.payer, 0, TIME_END_NS
-                    )
-        return [(time_ns, change) for time_ns, change in own if span.start_ns <= time_ns < span.end_ns]
-
-    async def _usage(self, span: Period) -> dict[int, Used]:
-        found: dict[int, Used] = {}
-        for _, change in await self._settled(None, span):
-            known = found.get(change.account_id, Used(change.account))
-            found[change.account_id] = Used(
-                change.account, known.amount + change.difference, known.events + 1, has_negative=True
-            )
-        return found
-
-    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
-        settled = await self._settled(account_id, span)
-        found = []
-        for part, _ in await self._client.series(
-            account_id, self._ledger, span, unit=unit, timeout=TIMEOUT_S
-        ):
-            own = [change.difference for time_ns, change in settled if part.start_ns <= time_ns < part.end_ns]
-            found.append((part, sum(own), len(own)))
-        return found
-
-
-def usage_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterUsage:
-    """Return the usage reader of a sender."""
-    if reported_metric(sender.metric_code) != sender.metric_code:
-        return AdjustmentUsage(sender_id, sender, client)
-    return (AmountUsage if sender.is_over_time else ClusterUsage)(sender_id, sender, client)
 
 
 def _step_of(row: AccountTotal) -> str | None:

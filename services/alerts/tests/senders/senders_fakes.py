@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from tallymark_alerts.senders import stripe
+from tallymark_alerts.senders.feedback import Progress
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import Answer, Reply, Report, UsageSpan, Used, Verdict, Written
 from tallymark_alerts.senders.records import Sender
@@ -26,6 +27,7 @@ from tallymark_alerts.senders.report_log import (
     filed_in,
 )
 from tallymark_alerts.senders.reporter import Reporter
+from tallymark_alerts.senders.uninvoiced import REASON, new_entries
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
@@ -83,6 +85,7 @@ class MemoryUsage:
         # Results of `_sums_of`, by account and range of a day or more. Each change forgets the ranges that it lies in.
         self._known: dict[int, dict[tuple[int, int], Any]] = defaultdict(dict)
         self.corrections = Corrections()
+        self.listed: dict[Any, Event] = {}  # the entries of the list of uninvoiced reports, by id
 
     def _changed(self, account_id: int, *times_ns: int) -> None:
         known = self._known[account_id]
@@ -160,6 +163,24 @@ class MemoryUsage:
         await self.step()
         return found
 
+    async def reported(self, span: Period) -> dict[int, Used]:
+        """As in the port."""
+        return {one: used for one, used in (await self.totals(span)).items() if used.marks.planned}
+
+    async def list_uninvoiced(self, reasons: Any) -> None:
+        """As in the port."""
+        await self.step()
+        stored = [(one.id, one.properties[REASON]) for one in self.listed.values()]
+        self.listed |= {one.id: one for one in new_entries(SENDER_ID, reasons, stored)}
+        await self.step()
+
+    async def uninvoiced(self, span: Period) -> dict[int, Used]:
+        """As in the port."""
+        sums: dict[int, int] = defaultdict(int)
+        for one in self.listed.values():
+            sums[one.account_id] += one.value * (span.start_ns <= one.timestamp < span.end_ns)
+        return {one: Used(self._names[one], amount) for one, amount in sums.items()}
+
     async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
         """As in the port."""
         await self.step()
@@ -236,6 +257,7 @@ class MemoryUsage:
         await self.step()
         if self.record(event_of(SENDER_ID, plan, Step.REJECTED, refusal)) is Written.STORED:
             self.writes.append((plan, Step.REJECTED))
+        await self.list_uninvoiced({plan: None})
 
     async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
         """As in the port."""
@@ -272,6 +294,10 @@ class MemoryCustomers:
     def get(self, account_id: int) -> str:
         """As in the port."""
         return self._known.get(account_id, "")
+
+    def account_count(self, customer: str) -> int:
+        """As in the port."""
+        return list(self._known.values()).count(customer)
 
 
 class MemoryOutlet:
@@ -339,5 +365,5 @@ def reporter_of(
         MemoryCustomers({} if customers is None else customers),
         clock,
         random.Random(seed),
-        heard_ns or sender.start_ns,
+        Progress(heard_ns or sender.start_ns, sender.start_ns),
     )

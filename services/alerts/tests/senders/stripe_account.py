@@ -140,39 +140,43 @@ class StripeAccount:
             return _page(self.meters, asked)
         if place == "/v1/subscriptions":
             return self._subscriptions(asked)
-        return self._endings(asked) if place == "/v1/events" else self._error_reports(asked)
+        return self._events(asked) if place == "/v1/events" else self._error_reports(asked)
 
     def _subscriptions(self, asked: dict[str, str]) -> tuple[int, bytes]:
-        """List subscriptions whose present period has begun within a time, without its bounds."""
+        """List the subscriptions that renew, or those whose present period has begun within a time, without its bounds."""
         assert asked["status"] == "all"
-        first, last = int(asked["current_period_start[gt]"]), int(asked["current_period_start[lt]"])
-        found = [
-            {
-                "id": f"sub_{number}",
-                "customer": customer,
-                "start_date": 1_600_000_000,
-                "items": {"data": [{"current_period_start": time_ns // SECOND}]},
-            }
-            for number, (customer, time_ns) in enumerate(self.renewals)
-            if first < time_ns // SECOND < last and time_ns <= self._now_ns()
-        ]
+        first, last = (
+            int(asked.get(f"current_period_start[{bound}]", default))
+            for bound, default in (("gt", 0), ("lt", 2**40))
+        )
+        found = []
+        for number, (customer, time_ns) in enumerate(self.renewals):
+            start_ns = time_ns if time_ns <= self._now_ns() else time_ns - 30 * DAY
+            if first < start_ns // SECOND < last:
+                found.append(_subscription(f"sub_{number}", customer, start_ns))
         return _page(found, asked)
 
-    def _endings(self, asked: dict[str, str]) -> tuple[int, bytes]:
-        """List events about subscriptions that have ended."""
-        assert asked["type"] == "customer.subscription.deleted"
-        first, last = int(asked["created[gte]"]), int(asked["created[lt]"])
+    def _events(self, asked: dict[str, str]) -> tuple[int, bytes]:
+        """List events about subscriptions that have renewed or ended, the newest first."""
+        changes = [
+            (time_ns, "updated", _subscription(f"sub_{number}", customer, time_ns))
+            for number, (customer, time_ns) in enumerate(self.renewals)
+        ]
+        changes += [
+            (time_ns, "deleted", _subscription(f"sub_old{number}", customer, time_ns - 30 * DAY, time_ns))
+            for number, (customer, time_ns) in enumerate(self.endings)
+        ]
         found = [
             {
-                "id": f"evt_{number}",
-                "type": asked["type"],
-                "data": {
-                    "object": {"id": f"sub_{number}", "customer": customer, "ended_at": time_ns // SECOND}
-                },
+                "id": f"evt_{about['id']}",
+                "type": f"customer.subscription.{kind}",
+                "created": time_ns // SECOND,
+                "data": {"object": about},
             }
-            for number, (customer, time_ns) in enumerate(self.endings)
-            if first <= time_ns // SECOND < last and time_ns <= self._now_ns()
+            for time_ns, kind, about in sorted(changes, key=lambda one: -one[0])
+            if int(asked["created[gte]"]) * SECOND <= time_ns <= self._now_ns()
         ]
+        assert {one["type"] for one in found} <= set(asked.values())
         return _page(found, asked)
 
     def _error_reports(self, asked: dict[str, str]) -> tuple[int, bytes]:
@@ -208,6 +212,21 @@ def meter(meter_id: str, event_name: str, **changes: object) -> dict[str, Any]:
         "status": "active",
         "value_settings": {"event_payload_key": "value"},
         **changes,
+    }
+
+
+def _subscription(name: str, customer: str, start_ns: int, ended_ns: int = 0) -> dict[str, Any]:
+    """Return a subscription with a licensed price, in a period of 30 days."""
+    period = {
+        "current_period_start": start_ns // SECOND,
+        "current_period_end": (start_ns + 30 * DAY) // SECOND,
+    }
+    return {
+        "id": name,
+        "customer": customer,
+        "start_date": 1_600_000_000,
+        "ended_at": ended_ns // SECOND or None,
+        "items": {"data": [{"price": {"id": "price_1"}, **period}]},
     }
 
 

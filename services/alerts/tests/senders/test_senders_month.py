@@ -113,7 +113,7 @@ class Month:
         """Do a run that begins in the middle of another one."""
         await asyncio.sleep(self.rng.random() * 5)
         await asyncio.gather(instance.run(self.usage.corrections), instance.follow())
-        self.heard_ns = instance.heard_ns
+        self.heard_ns = instance.progress.heard_ns
 
     def expected(self) -> dict[tuple[str, int], int]:
         """Return what every customer used in every hour."""

@@ -132,12 +132,12 @@ async def test_a_key_without_the_right_to_read_is_told() -> None:
     state = await run_reporter(scene)
     assert state.refused.accounts == SAMPLES
     assert "which customers and meters it has" in scene.reporter.notes[0]
-    heard_ns = scene.reporter.heard_ns
+    heard_ns = scene.reporter.progress.heard_ns
     scene.account.allowed = ("/v",)
     await asyncio.sleep(3_600)
     state = await run_reporter(scene)
     assert (state.refused.accounts, scene.reporter.notes) == (SAMPLES + 2, [])
-    assert scene.reporter.heard_ns > heard_ns + HOUR
+    assert scene.reporter.progress.heard_ns > heard_ns + HOUR
 
 
 @virtual

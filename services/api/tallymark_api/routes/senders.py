@@ -62,7 +62,7 @@ class ReportSettlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BacklogOut(msgspec.Struct, frozen=True):
-    """Usage that wasn't reported, in the metric's units."""
+    """Usage that wasn't reported or invoiced, in the metric's units."""
 
     amount: str
     accounts: int
@@ -100,6 +100,10 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     without_customer: BacklogOut
     refused: BacklogOut
     too_old: BacklogOut
+    shared_customer: BacklogOut
+    withheld: BacklogOut  # overage under a hard limit or in a trial
+    uninvoiced: BacklogOut  # reported, and on no invoice of Stripe
+    uninvoiced_metric: str  # has that usage by account, time and reason
     unclear: list[UnclearOut]
     unclear_count: int
     notes: list[str]  # warnings that don't stop the reports
@@ -141,6 +145,10 @@ def _document(sender: Sender) -> SenderOut:
         without_customer=_backlog(sender.unknown),
         refused=_backlog(sender.refused),
         too_old=_backlog(sender.expired),
+        shared_customer=_backlog(sender.shared),
+        withheld=_backlog(sender.withheld),
+        uninvoiced=_backlog(sender.uninvoiced),
+        uninvoiced_metric=sender.uninvoiced_code,
         unclear=[
             UnclearOut(
                 identifier=one.identifier,

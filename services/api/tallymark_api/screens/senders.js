@@ -6,12 +6,15 @@ import { many, number, time } from "./format.js";
 import { act, asking, changing, folded, live, sure } from "./parts.js";
 import { codesOf, some } from "./definitions.js";
 
-/** The kinds of unreported usage, and what people can do about each. The first kind includes the next two. */
+/** The kinds of unreported usage, and what people can do about each. The first kind includes the next three. */
 const BACKLOGS = [
   ["behind", "to be reported", "Nothing: each hour is reported soon after its end."],
   ["without_customer", "of it without a customer", "Map these accounts to customers: tallymark senders customers."],
   ["refused", "of it refused", "Correct the customers of these accounts. Then pause and resume the sender to retry."],
+  ["shared_customer", "of it with a shared customer", "Give each of these accounts its own customer, or join them."],
   ["too_old", "too late to be reported", "Invoice it by hand."],
+  ["uninvoiced", "reported, but on no invoice", "Invoice it by hand: tallymark senders show names the metric with the amounts."],
+  ["withheld", "withheld", "Nothing: nobody agreed to pay for overage under a hard limit or in a trial."],
 ];
 
 const state = (sender) => sender.paused || sender.last_error || "running";
@@ -24,7 +27,7 @@ function lacking(sender) {
 
 /** Returns what holds a sender up, in words; nothing while it works and only the last hours wait. */
 export function troublesOf(sender) {
-  const isLacking = sender.unclear_count || BACKLOGS.slice(1).some(([name]) => has(sender[name]));
+  const isLacking = sender.unclear_count || BACKLOGS.slice(1, -1).some(([name]) => has(sender[name]));
   return [sender.paused || sender.last_error, isLacking && lacking(sender)].filter(Boolean).join("; ");
 }
 

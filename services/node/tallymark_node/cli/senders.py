@@ -177,7 +177,13 @@ async def show(options: Options, sender_id: str) -> int | None:
             sender.refused,
             "from refused accounts: fix their customers, then retry with `tallymark senders resume`",
         ),
+        (sender.shared, "from accounts that share a customer: give each its own customer, or join them"),
         (sender.expired, "too old to be reported: invoice it by hand"),
+        (
+            sender.uninvoiced,
+            f"reported, but on no invoice: invoice it by hand; the metric {sender.uninvoiced_code} has each account's amount",
+        ),
+        (sender.withheld, "withheld: overage under a hard limit or in a trial isn't reported"),
     ):
         if backlog.accounts:
             output.line()
@@ -343,6 +349,10 @@ def sender_json(sender: Sender) -> dict[str, Any]:
         "without_customer": _backlog_json(sender.unknown),
         "refused": _backlog_json(sender.refused),
         "too_old": _backlog_json(sender.expired),
+        "shared_customer": _backlog_json(sender.shared),
+        "withheld": _backlog_json(sender.withheld),
+        "uninvoiced": _backlog_json(sender.uninvoiced),
+        "uninvoiced_metric": sender.uninvoiced_code,
         "unclear": [_unclear_json(one) for one in sender.unclear],
         "unclear_count": sender.unclear_count,
         "notes": sender.notes,
@@ -393,8 +403,14 @@ def _state(sender: Sender) -> str:
         return f"{sender.refused.accounts:,} accounts are refused: see `tallymark senders show`"
     if sender.unknown.accounts:
         return f"{sender.unknown.accounts:,} accounts have no customer: see `tallymark senders show`"
+    if sender.shared.accounts:
+        return f"{sender.shared.accounts:,} accounts share a customer: see `tallymark senders show`"
     if sender.last_error:
         return f"failing: {sender.last_error}"
+    if sender.uninvoiced.accounts:
+        return (
+            f"{sender.uninvoiced.accounts:,} accounts have usage on no invoice: see `tallymark senders show`"
+        )
     if sender.notes:
         return "healthy, with notes: see `tallymark senders show`"
     return "healthy" if sender.checked_at is not None else "starting"

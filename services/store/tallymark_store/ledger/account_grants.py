@@ -77,8 +77,8 @@ class Source(msgspec.Struct):
 
 
 def is_payable(sources: Iterable[Source], time_ns: int) -> bool:
-    """Return whether an account has agreed to pay for overage at an instant, given the sources in force."""
-    return any(one.at(time_ns).overage_max for one in sources)
+    """Return whether an account has agreed to pay for overage at an instant, given the sources in force: one is soft, and no trial."""
+    return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in sources)
 
 
 class AccountGrants:

@@ -23,7 +23,7 @@ def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
 
 def _row_of(grant: PlanGrant) -> tuple[object, ...]:
     """Return what a grant's row can't change without a new first window."""
-    return *grant[:4], tuple(grant.cycles), grant.fixed_term, grant.resumes
+    return *grant[:4], tuple(grant.cycles), grant.fixed_term, grant.resumes, grant.is_trial
 
 
 class PlanRows:
@@ -82,7 +82,7 @@ class PlanRows:
         if (number := next(unused, None)) is None:
             number = core.add_default(tables.ready(), self._account, self._place, self._offset)
         row = tables.keep_grant(self._offset, number)
-        row["offset"], row["every"] = grant.key, grant.every
+        row["offset"], row["every"], row["terms"] = grant.key, grant.every, grant.is_trial
         row["starts_ns"], row["expires_ns"] = grant.starts_ns, grant.expires_ns
         # An empty window: the first use begins the first one.
         empty = Window(Period(grant.starts_ns, grant.starts_ns), 0, plan=PlanState((), 0, 0, 0))

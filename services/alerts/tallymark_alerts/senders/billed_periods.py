@@ -1,0 +1,195 @@
+"""Derives from a subscription's history which reports Stripe puts on an invoice. Pure.
+
+Stripe bills a meter's usage for each period of a price, and accepts later reports without billing them.
+
+    the period ends by                       Stripe bills the reports that have arrived
+    a renewal, or a scheduled end            when the invoice is finalised, by default an hour later
+    a new anchor, or an end with an invoice  at that second
+    a swapped or removed price, flexible     at that second
+    a swapped or removed price, classic      none
+    an end without an invoice                none
+
+From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period and …/usage-based/manage-billing-setup.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from tallymark_alerts.senders.subscriptions import Invoice, Item, Snapshot, Subscription
+from tallymark_protocol.periods.boundaries import HOUR_NS
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+
+GRACE_NS: Final = HOUR_NS  # Stripe's default
+GRACE_NS_MAX: Final = 73 * HOUR_NS  # a later finalisation is that of a draft that was held
+# A report that was sent this shortly after a deadline counts as in time: Stripe has another clock, and whole seconds.
+SKEW_NS: Final = 5 * SECOND_NS
+DROPPED: Final = -1  # the deadline of a period that Stripe doesn't bill
+_INVOICE_NS: Final = 600 * SECOND_NS  # after the end of a period, within which Stripe creates its invoice
+
+
+class Reason(enum.StrEnum):
+    """Why a report is on no invoice."""
+
+    LATE = "late"  # it has arrived after its period's deadline
+    DROPPED = "dropped"  # Stripe doesn't bill its period
+    NO_PRICE = "no_price"  # the customer had no price of the meter at its time
+
+
+class BilledPeriod(NamedTuple):
+    """The time for which a price has one line on an invoice."""
+
+    meter: str
+    start_ns: int
+    end_ns: int  # TIME_END_NS: no end is known yet
+    deadline_ns: int  # for reports; TIME_END_NS while the period runs, and in a trial; DROPPED
+
+
+class History:
+    """What is known of one subscription.
+
+    Attributes:
+        subscription: as it was last shown.
+        has_events: whether the last state comes from an event, so that the invoices of that time are known too.
+    """
+
+    def __init__(self, subscription: Subscription) -> None:
+        self.subscription = subscription
+        self.has_events = False
+        self._states: list[Snapshot] = []
+        self._invoices: dict[str, Invoice] = {}
+
+    def add(self, subscription: Subscription, *, is_event: bool) -> None:
+        """Add a later state."""
+        if subscription.is_flexible is None:
+            subscription = subscription._replace(is_flexible=self.subscription.is_flexible)
+        self.subscription, self.has_events = subscription, is_event
+        if not self._states and subscription.former is not None:
+            self._states.append(subscription.former)
+        if not self._states or self._states[-1][1:] != subscription.state[1:]:
+            self._states.append(subscription.state)
+
+    def clear(self) -> None:
+        """Drop the states. The caller adds at least one."""
+        self._states.clear()
+
+    def add_invoice(self, invoice: Invoice) -> None:
+        """Add an invoice, or its later state."""
+        self._invoices[invoice.id] = invoice
+
+    def forget(self, before_ns: int) -> None:
+        """Drop the states and the invoices of periods that have ended before an instant."""
+        while len(self._states) > 1 and all(
+            item.period.start_ns <= self._states[1].time_ns < before_ns and item.period.end_ns < before_ns
+            for item in self._states[0].items
+        ):
+            del self._states[0]
+        self._invoices = {one.id: one for one in self._invoices.values() if one.created_ns >= before_ns}
+
+    @property
+    def scheduled_ends(self) -> list[int]:
+        """When the running periods will end."""
+        last = self._states[-1]
+        return [] if last.ended_ns else [item.period.end_ns for item in last.items]
+
+    def periods(self) -> list[BilledPeriod]:
+        """Return the periods of all prices."""
+        first, last = self._states[0], self._states[-1]
+        starts = {item.price: self._first_start(item) for item in first.items}
+        found = [period for item in first.items for period in self._earlier(item, starts[item.price])]
+        for before, after in pairwise(self._states):
+            found += self._ended(before, after, starts)
+            starts = _starts_after(before, after, starts)
+        for item in last.items:
+            if last.ended_ns:
+                is_trial = self._states[max(len(self._states) - 2, 0)].is_trial
+                deadline_ns = TIME_END_NS if is_trial else self._last_deadline(item, last.ended_ns)
+                found.append(BilledPeriod(item.meter, starts[item.price], last.ended_ns, deadline_ns))
+            else:
+                found.append(BilledPeriod(item.meter, starts[item.price], TIME_END_NS, TIME_END_NS))
+        return [one for one in found if one.start_ns < one.end_ns]
+
+    def _first_start(self, item: Item) -> int:
+        """Return from when on an item of the first known state bills. It may have been added to its period."""
+        is_backdated = self.subscription.is_backdated and item.period.start_ns == self.subscription.start_ns
+        is_added = item.created_ns - item.period.start_ns > SKEW_NS and not is_backdated
+        return item.created_ns if is_added else item.period.start_ns
+
+    def _earlier(self, item: Item, start_ns: int) -> Iterator[BilledPeriod]:
+        """Yield one period for the time before the first known state."""
+        if start_ns - self.subscription.start_ns > SKEW_NS:
+            deadline_ns = self._deadline(start_ns, is_scheduled=start_ns == item.period.start_ns)
+            yield BilledPeriod(item.meter, self.subscription.start_ns, start_ns, deadline_ns)
+
+    def _ended(self, before: Snapshot, after: Snapshot, starts: dict[str, int]) -> Iterator[BilledPeriod]:
+        """Yield the periods that a change ends."""
+        kept = {item.price: item for item in after.items}
+        for item in before.items:
+            later = kept.get(item.price)
+            if later is not None and later.period.start_ns == item.period.start_ns:
+                continue
+            end_ns = _restart_ns(before, after, item) if later is None else later.period.start_ns
+            if end_ns:
+                deadline_ns = self._deadline(end_ns, is_scheduled=end_ns >= item.period.end_ns)
+            else:
+                end_ns = after.time_ns
+                deadline_ns = end_ns if self.subscription.is_flexible else DROPPED
+            yield BilledPeriod(
+                item.meter, starts[item.price], end_ns, TIME_END_NS if before.is_trial else deadline_ns
+            )
+
+    def _last_deadline(self, item: Item, ended_ns: int) -> int:
+        is_scheduled = ended_ns >= item.period.end_ns or not self.has_events
+        if is_scheduled or self._invoice_at(ended_ns) is not None:
+            return self._deadline(ended_ns, is_scheduled=is_scheduled)
+        return DROPPED
+
+    def _deadline(self, end_ns: int, *, is_scheduled: bool) -> int:
+        """Return until when reports count for a period that ends with an invoice."""
+        invoice = self._invoice_at(end_ns)
+        if invoice is None:
+            return end_ns + GRACE_NS if is_scheduled else end_ns
+        if not invoice.has_grace:
+            return invoice.created_ns
+        is_planned = 0 < invoice.finalises_ns <= invoice.created_ns + GRACE_NS_MAX
+        return invoice.finalises_ns if is_planned else invoice.created_ns + GRACE_NS
+
+    def _invoice_at(self, end_ns: int) -> Invoice | None:
+        near = [one for one in self._invoices.values() if -SKEW_NS <= one.created_ns - end_ns <= _INVOICE_NS]
+        return min(near, key=lambda one: abs(one.created_ns - end_ns), default=None)
+
+
+def _restart_ns(before: Snapshot, after: Snapshot, item: Item) -> int:
+    """Return the start of the period that a change begins in place of an item's; 0 if the change is inside that period."""
+    if after.time_ns >= item.period.end_ns:
+        return item.period.end_ns
+    if after.anchor_ns == before.anchor_ns or (before.is_trial and after.is_trial):
+        return 0
+    return max((one.period.start_ns for one in after.items), default=after.time_ns)
+
+
+def _starts_after(before: Snapshot, after: Snapshot, starts: dict[str, int]) -> dict[str, int]:
+    """Return by price when the running period began, after a change. A price that is added to a period bills from then on."""
+    former = {item.price: item.period.start_ns for item in before.items}
+    restarts = {_restart_ns(before, after, item) for item in before.items}
+    found = {}
+    for price, _, period, _ in after.items:
+        if price in former:
+            found[price] = starts[price] if former[price] == period.start_ns else period.start_ns
+        else:
+            found[price] = period.start_ns if period.start_ns in restarts else after.time_ns
+    return found
+
+
+def reason_of(periods: Sequence[BilledPeriod], *, time_ns: int, sent_ns: int) -> Reason | None:
+    """Return why a report is on no invoice, given a customer's periods on the report's meter; None if it is on one."""
+    deadlines = [one.deadline_ns for one in periods if one.start_ns <= time_ns < one.end_ns]
+    if not deadlines:
+        return Reason.NO_PRICE
+    if max(deadlines) == DROPPED:
+        return Reason.DROPPED
+    return Reason.LATE if sent_ns - SKEW_NS > max(deadlines) else None

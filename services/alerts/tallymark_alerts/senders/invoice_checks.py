@@ -1,0 +1,146 @@
+"""Finds the reports that Stripe puts on no invoice, and lists them (`uninvoiced`).
+
+A report is checked when Stripe has accepted it. It is checked again when news about its billing period may change the result: a
+swapped price, a cancellation, or the invoice's finalisation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from tallymark_alerts.senders.billed_periods import GRACE_NS, SKEW_NS, BilledPeriod, Reason, reason_of
+from tallymark_alerts.senders.feedback import FeedbackSources
+from tallymark_alerts.senders.ports import Used
+from tallymark_alerts.senders.report_log import Fate, PlannedReport
+from tallymark_alerts.senders.stripe_meter import OwnMeter
+from tallymark_alerts.senders.stripe_periods import StripePeriods
+from tallymark_alerts.senders.stripe_queries import OVERLAP_NS
+from tallymark_protocol.periods.boundaries import day_of, hour_of
+from tallymark_protocol.periods.instants import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+
+
+class InvoiceChecks:
+    """Checks the reports of one sender. Methods raise as `SenderUsage` does.
+
+    Attributes:
+        checked_ns: the reports were checked against Stripe's events up to this time.
+    """
+
+    def __init__(
+        self,
+        sources: FeedbackSources,
+        periods: StripePeriods,
+        meter: OwnMeter,
+        customer_of: Callable[[int, str], str | None],
+    ) -> None:
+        self.checked_ns = sources.progress.invoices_ns
+        self._usage = sources.usage
+        self._zone = sources.zone
+        self._is_overage = sources.sender.is_overage
+        self._periods = periods
+        self._meter = meter
+        self._customer_of = customer_of
+        self._began_ns = 0  # this process knows all reports from then on
+        self._checked: dict[str, set[BilledPeriod]] = {}  # by customer
+        # By customer: when the last report was sent that was about as old as the grace period.
+        self._delayed_ns: dict[str, int] = {}
+
+    def is_near_deadline(self, plan: PlannedReport, now_ns: int) -> bool:
+        """Return whether a report has to wait, because its time wouldn't show whether it has missed its invoice."""
+        periods = self._periods.of(plan.customer, self._meter.id) or ()
+        return any(
+            one.meter
+            and one.start_ns <= plan.usage_ns < one.end_ns
+            and abs(now_ns - one.deadline_ns) <= SKEW_NS
+            for one in periods
+        )
+
+    async def check_sent(self, plans: Sequence[PlannedReport], now_ns: int) -> None:
+        """Check reports that Stripe has just accepted. Call it before the report log says so: a crash then repeats it."""
+        for plan in plans:
+            if now_ns - plan.usage_ns >= GRACE_NS - OVERLAP_NS:
+                self._delayed_ns[plan.customer] = now_ns
+        reasons = {plan: reason for plan in plans if (reason := self._reason(plan, now_ns)) is not None}
+        if reasons:
+            await self._usage.list_uninvoiced(reasons)
+
+    async def check_news(self, now_ns: int) -> None:
+        """Check the reports in the periods that Stripe's last events have changed."""
+        self._began_ns = self._began_ns or now_ns
+        periods = self._periods
+        if not self._meter.id:
+            return
+        news = [one for one, time_ns in periods.news.items() if time_ns >= self.checked_ns - OVERLAP_NS]
+        spans = {one: span for one in news if (span := self._changed_span(one, now_ns)) is not None}
+        if spans:
+            start_ns = min(span.start_ns for span in spans.values())
+            days = Period(day_of(start_ns, self._zone).start_ns, day_of(now_ns, self._zone).end_ns)
+            for account_id, used in (await self._usage.reported(days)).items():
+                for customer in self._customers_of(account_id, used, spans):
+                    await self._check_reports(account_id, customer, spans[customer])
+        for customer in periods.news:
+            self._checked[customer] = set(periods.of(customer, self._meter.id) or ())
+        periods.news.clear()
+        if periods.has_events:
+            self.checked_ns = max(self.checked_ns, periods.polled_ns)
+
+    def _changed_span(self, customer: str, now_ns: int) -> Period | None:
+        """Return the time whose reports to a customer have to be checked again; None if there is none."""
+        backdated = {one.start_ns for one in self._periods.subscriptions(customer) if one.is_backdated}
+        changed = [
+            one
+            for one in self._periods.of(customer, self._meter.id) or ()
+            if one not in self._checked.get(customer, ())
+            and (one.start_ns in backdated or self._may_lack_reports(customer, one))
+        ]
+        if not changed:
+            return None
+        start_ns, end_ns = min(one.start_ns for one in changed), max(one.end_ns for one in changed)
+        return Period(start_ns, min(end_ns, now_ns))
+
+    def _may_lack_reports(self, customer: str, period: BilledPeriod) -> bool:
+        """Return whether some report may have missed the invoice of a period whose end is news."""
+        news_ns = max(period.end_ns, period.deadline_ns)
+        if period.deadline_ns == TIME_END_NS or news_ns < self.checked_ns - OVERLAP_NS:
+            return False
+        has_grace = period.deadline_ns - period.end_ns >= GRACE_NS - OVERLAP_NS
+        return not has_grace or period.end_ns <= max(self._began_ns, self._delayed_ns.get(customer, 0))
+
+    def _customers_of(self, account_id: int, used: Used, spans: dict[str, Period]) -> set[str]:
+        """Return those of some customers that an account's reports may have named."""
+        payers = self._usage.payers(account_id)
+        names = {account_id: used.account} if payers is None else payers.names
+        present = {one for payer, name in names.items() if (one := self._customer_of(payer, name))}
+        found = present & spans.keys()
+        # A returning account gets another customer, whose subscriptions begin after those of the former customer.
+        starts = [one.start_ns for customer in present for one in self._periods.subscriptions(customer)]
+        if starts:
+            found |= {
+                customer
+                for customer, span in spans.items()
+                if span.start_ns < min(starts)
+                and all(one.state.ended_ns for one in self._periods.subscriptions(customer))
+            }
+        return found
+
+    async def _check_reports(self, account_id: int, customer: str, span: Period) -> None:
+        hours = Period(hour_of(span.start_ns, self._zone).start_ns, span.end_ns)
+        reasons = {
+            one.plan: self._reason(one.plan, one.sent_ns) if one.fate is Fate.SENT else None
+            for one in await self._usage.filed(account_id, hours)
+            if one.plan.customer == customer
+            and one.fate is not Fate.OPEN
+            and span.start_ns <= one.plan.usage_ns < span.end_ns
+        }
+        if reasons:
+            await self._usage.list_uninvoiced(reasons)
+
+    def _reason(self, plan: PlannedReport, sent_ns: int) -> Reason | None:
+        periods = self._periods.of(plan.customer, self._meter.id)
+        if periods is None or not self._meter.id:
+            return None
+        reason = reason_of(periods, time_ns=plan.usage_ns, sent_ns=sent_ns)
+        # Other usage than overage is free without a price, as on a free plan.
+        is_due = self._is_overage and self._periods.has_events and plan.usage_ns < self._periods.polled_ns
+        return None if reason is Reason.NO_PRICE and not is_due else reason

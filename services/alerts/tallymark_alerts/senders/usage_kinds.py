@@ -1,0 +1,196 @@
+"""The usage readers of the metrics whose reports aren't plain totals: overage, amounts over time, and adjustments."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from fractions import Fraction
+from typing import Final
+
+from tallymark import AlreadyExistsError, AsyncClient, TotalChange, Totals
+from tallymark.answers.corrections import change_of
+from tallymark_alerts.senders.ports import Used
+from tallymark_alerts.senders.records import Sender
+from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage
+from tallymark_protocol.definitions.features import alerts_metric
+from tallymark_protocol.definitions.senders import reported_metric
+from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.messages import (
+    JoinTerm,
+    Settlement,
+)
+from tallymark_protocol.metric_kinds import MetricKind
+from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+
+# By which a store's clock may be behind: no settlement is timed before the sender's start.
+_CLOCKS_NS: Final = 5 * SECOND_NS
+_READS_MAX: Final = 8  # of one account's overage, while its withheld part changes
+
+
+class OverageUsage(ClusterUsage):
+    """The usage reader for a feature's payable overage: all its overage, minus the sum of its alerts metric (ADR 48).
+
+    A record may change both metrics between two reads. The withheld overage is therefore read before and after the overage.
+    """
+
+    @property
+    def _withheld_code(self) -> str:
+        return alerts_metric(MetricKind.OVERAGE.name_in(self._sender.metric_code))
+
+    async def _usage(self, span: Period) -> dict[int, Used]:
+        before = {row.account_id: row async for row in self._listed(span, self._withheld_code)}
+        found = await super()._usage(span)
+        async for row in self._listed(span, self._withheld_code):
+            withheld, earlier = row.value, before.get(row.account_id)
+            over = found.get(row.account_id, Used(row.account))
+            amount = over.amount - withheld.sum
+            if earlier is None or (earlier.value.sum, earlier.value.count) != (withheld.sum, withheld.count):
+                amount = sum(part for _, part, _ in await self._series(row.account_id, span, None))
+            found[row.account_id] = over._replace(
+                amount=amount,
+                events=over.events + withheld.count,
+                has_negative=over.has_negative or (withheld.min or 0) < 0,
+                withheld=withheld.sum,
+            )
+        return found
+
+    async def _series(self, account_id: int, span: Period, unit: str | None) -> list[tuple[Period, int, int]]:
+        """Without a `unit`, return the span as one part."""
+        withheld = await self._sums(account_id, self._withheld_code, span, unit)
+        for _ in range(_READS_MAX):
+            over = await self._sums(account_id, self._sender.metric_code, span, unit)
+            before, withheld = withheld, await self._sums(account_id, self._withheld_code, span, unit)
+            if before == withheld:
+                pairs = zip(over, withheld, strict=True)
+                return [(part, total - less, count + more) for (part, total, count), (_, less, more) in pairs]
+        raise UnavailableError(f"the overage of account {account_id} keeps changing", code=ErrorCode.CHANGED)
+
+    async def _sums(
+        self, account_id: int, code: str, span: Period, unit: str | None
+    ) -> list[tuple[Period, int, int]]:
+        client = self._client
+        if unit is None:
+            whole = await client.query(
+                account_id, code, span, alone=True, consistency="quorum", timeout=TIMEOUT_S
+            )
+            return [(span, whole.value.sum, whole.value.count)]
+        parts = await client.series(
+            account_id, code, span, unit=unit, alone=True, consistency="quorum", timeout=TIMEOUT_S
+        )
+        return [(part, value.sum, value.count) for part, value in parts]
+
+
+class AmountUsage(ClusterUsage):
+    """The usage reader for a metric of amount times time.
+
+    Reports are whole numbers, and an hour's total isn't. So a span's amount is by how much the total of all time, rounded down, grows in
+    it. Amounts of hours add up to those of days then, and no fraction is lost.
+    """
+
+    async def _usage(self, span: Period) -> dict[int, Used]:
+        # A change that comes between the two questions moves less than one whole number.
+        before = {row.account_id: _exact(row.value) async for row in self._listed(Period(0, span.start_ns))}
+        return {
+            row.account_id: Used(
+                row.account,
+                _grown(before.get(row.account_id, 0), row.value),
+                row.value.count,
+                has_negative=row.value.count
+                > 0,  # the cells have no least value, and any change may be a removal
+            )
+            async for row in self._listed(span)
+        }
+
+    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
+        client, code = self._client, self._sender.metric_code
+        earlier = await client.query(
+            account_id, code, Period(0, span.start_ns), alone=True, consistency="quorum", timeout=TIMEOUT_S
+        )
+        total, found = _exact(earlier.value), []
+        for part, value in await client.series(
+            account_id, code, span, unit=unit, alone=True, consistency="quorum", timeout=TIMEOUT_S
+        ):
+            found.append((part, _grown(total, value), value.count))
+            total += _exact(value)
+        return found
+
+
+def _exact(totals: Totals) -> Fraction:
+    assert totals.held is not None, "the metric is one over time"
+    return Fraction(totals.held.dividend, totals.held.divisor)
+
+
+def _grown(before: Fraction | int, totals: Totals) -> int:
+    return math.floor(before + _exact(totals)) - math.floor(before)
+
+
+class AdjustmentUsage(ClusterUsage):
+    """The usage reader for a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
+
+    def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
+        super().__init__(sender_id, sender, client)
+        self._earlier: dict[
+            int, JoinTerm
+        ] = {}  # by joined account for which an earlier release has made adjustments
+
+    def _terms_of(self, account_id: int) -> list[JoinTerm]:
+        """Return nothing for adjustments that are stored at the account whose bill they adjust."""
+        return [self._earlier[account_id]] if account_id in self._earlier else []
+
+    async def take_corrections(self) -> int:
+        """Settle the open adjustments, unless the sender is paused. Return 0: a settled adjustment never changes."""
+        sender, code = self._sender, reported_metric(self._sender.metric_code)
+        if sender.paused or self._client._server_ns() < sender.start_ns + _CLOCKS_NS:
+            return 0
+        found = await self._client.adjustments.list(code, timeout=TIMEOUT_S)
+        ids = [
+            one.id for one in found if not sender.account_ids or one.change.account_id in sender.account_ids
+        ]
+        if ids:
+            with suppress(
+                AlreadyExistsError
+            ):  # a credit note has come first; the next run settles the others
+                await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
+        return 0
+
+    async def _settled(self, account_id: int | None, span: Period) -> list[tuple[int, TotalChange]]:
+        """Return the changes that the sender has settled within a span, each with that instant."""
+        code = reported_metric(self._sender.metric_code)
+        own = []
+        for one in await self._client.adjustments._lines(code, account_id, TIMEOUT_S):
+            if one.settlement == Settlement("invoice", self._sender_id):
+                own.append((one.settled_ns, change_of(one.change)))
+                if one.payer is not None:
+                    self._earlier[one.change.account_id] = JoinTerm(
+                        one.change.account_id, *one.payer, 0, TIME_END_NS
+                    )
+        return [(time_ns, change) for time_ns, change in own if span.start_ns <= time_ns < span.end_ns]
+
+    async def _usage(self, span: Period) -> dict[int, Used]:
+        found: dict[int, Used] = {}
+        for _, change in await self._settled(None, span):
+            known = found.get(change.account_id, Used(change.account))
+            found[change.account_id] = Used(
+                change.account, known.amount + change.difference, known.events + 1, has_negative=True
+            )
+        return found
+
+    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
+        settled = await self._settled(account_id, span)
+        found = []
+        for part, _ in await self._client.series(
+            account_id, self._ledger, span, unit=unit, timeout=TIMEOUT_S
+        ):
+            own = [change.difference for time_ns, change in settled if part.start_ns <= time_ns < part.end_ns]
+            found.append((part, sum(own), len(own)))
+        return found
+
+
+def usage_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterUsage:
+    """Return the usage reader of a sender."""
+    if reported_metric(sender.metric_code) != sender.metric_code:
+        return AdjustmentUsage(sender_id, sender, client)
+    if sender.is_overage:
+        return OverageUsage(sender_id, sender, client)
+    return (AmountUsage if sender.is_over_time else ClusterUsage)(sender_id, sender, client)

@@ -1,0 +1,239 @@
+"""A sender of overage, measured by the invoices of the stand-in for Stripe: invoiced and listed usage add up to what was due."""
+
+import contextlib
+import datetime as dt
+import time
+
+import pytest
+
+from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_node.stand_in.account import StripeAccount
+from tallymark_node.stand_in.server import KEY, StandIn
+
+pytestmark = pytest.mark.long
+
+OVERAGE = "tallymark.overage.api"
+
+
+def moment(text):
+    return dt.datetime.fromisoformat(f"2027-{text}Z")
+
+
+class Shop:
+    """A server on a test clock that doesn't follow Stripe. Each account may use 100 calls for free, and pays for more."""
+
+    def __init__(self, folder, stand_in):
+        self.stand_in, self.stripe = stand_in, stand_in.account
+        self.running = contextlib.AsyncExitStack()
+        self._settings = Settings(
+            port=0,
+            data_dir=str(folder),
+            partition_count=1,
+            test_clock="2027-01-05",
+            webhook_allow_private=True,
+        )
+
+    async def restart(self):
+        await self.running.aclose()
+        node = await self.running.enter_async_context(dev.running(self._settings))
+        self.client = await self.running.enter_async_context(AsyncClient(node.address))
+        self.stand_in.webhook_url = f"http://{node.api_address}/v1/stripe/webhook"
+
+    async def send(self, code=OVERAGE, event_name="overage"):
+        url = f"{self.stand_in.url}/v1/billing/meter_events"
+        return await self.client.senders.create(
+            code, event_name=event_name, kind="stripe", url=url, secret=KEY
+        )
+
+    async def at(self, text):
+        await self.client.advance_clock(to=moment(text))
+        await self.stand_in.catch_up()
+
+    async def subscribe(self, account, customer=None, **options):
+        """Subscribe at Stripe, and use up what is free."""
+        customer = customer or self.stripe.customer(f"cus_{account}")
+        await self.client.senders.set_customers({account: customer})
+        await self.client.grant(account, "api", 0, limit="soft", id="agreed")
+        await self.use(100, account)
+        return self.stripe.subscribe(customer, {"base": 1, "calls": 1}, **options)
+
+    async def use(self, amount, account="acme", when=None):
+        await self.client.ingest(Event(account, "calls", amount, when and moment(when)))
+
+    def invoiced(self, account="acme"):
+        return [one.quantity for one in self.stripe.invoices.usage[f"cus_{account}"]]
+
+    async def sender(self):
+        return (await self.client.senders.list())[0]
+
+    async def listed(self, account="acme"):
+        """Return by reason what the sender lists of an account."""
+        sender = await self.sender()
+        assert (sender.notes, sender.paused, sender.behind.amount) == ([], "", 0)
+        if not sender.uninvoiced.accounts:
+            return {}
+        year = moment("01-01T00:00"), moment("12-31T00:00")
+        rows = await self.client.breakdown(account, sender.uninvoiced_code, year, group_by="reason")
+        return {row.group["reason"]: row.value.sum for row in rows if row.value.sum}
+
+
+@pytest.fixture
+async def shop(tmp_path):
+    account = StripeAccount(lambda: time.time_ns() // 10**9 + stand_in.ahead_s)
+    stand_in = StandIn(account, keeps_time=True)
+    await stand_in.start()
+    found = Shop(tmp_path, stand_in)
+    async with contextlib.aclosing(found.running):
+        await found.restart()
+        await found.client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
+        await found.client.features.create(
+            Feature("api", [Draw("calls")], default=Allowance(100, every=None))
+        )
+        await found.at("01-05T15:00:30")
+        for price in ("calls", "cheaper_calls"):
+            account.price(price, meter="overage")
+        await found.send()
+        yield found
+    await stand_in.close()
+
+
+@pytest.mark.ci
+async def test_usage_is_on_the_invoice_of_its_period_and_late_usage_is_listed(shop):
+    """The period ends 30 seconds after a full hour, so its invoice is final before that hour's report."""
+    await shop.subscribe("acme")
+    await shop.at("02-05T15:00:10")
+    await shop.use(8)
+    await shop.at("02-05T15:00:50")
+    await shop.use(30)
+    await shop.at("02-05T15:30")
+    await shop.use(1, when="02-05T09:00")
+    await shop.at("02-05T16:30")
+    assert (shop.invoiced(), await shop.listed()) == ([9], {})
+    await shop.use(4, when="02-05T15:00:20")
+    await shop.at("03-05T17:00")
+    assert (shop.invoiced(), await shop.listed()) == ([9, 30], {"late": 4})
+    assert (await shop.sender()).uninvoiced.examples == ["acme"]
+
+
+CHANGES = {
+    "classic swap": ("classic", {"prices": {"base": 1, "cheaper_calls": 1}}, [5], {"dropped": 27}),
+    "flexible swap": ("flexible", {"prices": {"base": 1, "cheaper_calls": 1}}, [20, 5], {"late": 7}),
+    "removed price": ("flexible", {"prices": {"base": 1}}, [20], {"late": 7, "no_price": 5}),
+    "new anchor": ("classic", {"restarts": True}, [20, 5], {"late": 7}),
+    "other base price": ("classic", {"prices": {"large": 1, "calls": 1}}, [32], {}),
+    "scheduled end": ("classic", {"cancel_at_period_end": True}, [32], {}),
+    "cancellation": ("classic", None, [], {"dropped": 27, "no_price": 5}),
+    "last invoice": ("classic", {"invoice_now": True}, [20], {"late": 7, "no_price": 5}),
+}
+
+
+@pytest.mark.parametrize("api_version", [None, "2024-06-20"])
+@pytest.mark.parametrize("name", CHANGES)
+async def test_what_a_change_at_stripe_leaves_uninvoiced_is_listed(shop, name, api_version):
+    mode, change, invoiced, listed = CHANGES[name]
+    shop.stripe.api_version = api_version or shop.stripe.api_version
+    subscription = await shop.subscribe("acme", mode=mode)
+    await shop.use(20)
+    await shop.at("01-20T10:10")
+    await shop.use(7)
+    await shop.at("01-20T10:20")
+    if change is None or "invoice_now" in change:
+        shop.stripe.cancel(subscription, **change or {})
+    else:
+        shop.stripe.update(subscription, **change)
+    await shop.at("01-20T10:21")
+    await shop.use(5)
+    await shop.at("02-21T00:00")
+    assert (shop.invoiced(), await shop.listed()) == (invoiced, listed)
+
+
+async def test_a_drop_while_the_server_is_stopped_is_listed_once(shop):
+    subscription = await shop.subscribe("acme", mode="classic")
+    await shop.use(20)
+    await shop.at("01-20T10:10")
+    await shop.running.aclose()
+    shop.stripe.update(subscription, {"base": 1, "cheaper_calls": 1})
+    for day in (21, 22):
+        await shop.restart()
+        await shop.at(f"01-{day}T00:00")
+        assert await shop.listed() == {"dropped": 20}
+
+
+async def test_the_former_customer_of_a_returning_account_is_checked(shop):
+    subscription = await shop.subscribe("acme")
+    await shop.use(20)
+    await shop.at("01-20T10:10")
+    shop.stripe.cancel(subscription)
+    shop.stripe.subscribe(shop.stripe.customer("cus_new"), {"base": 1, "calls": 1})
+    await shop.client.senders.set_customers({"acme": "cus_new"})
+    await shop.at("01-21T00:00")
+    assert await shop.listed() == {"dropped": 20}
+
+
+async def test_a_longer_grace_period_takes_a_report_off_the_list(shop):
+    shop.stripe.invoices.grace_s = 48 * 3_600
+    await shop.subscribe("acme")
+    await shop.at("02-06T00:00")
+    await shop.use(4, when="02-05T09:00")
+    await shop.at("02-06T01:00")
+    await shop.at("02-08T00:00")
+    assert (shop.invoiced(), await shop.listed()) == ([4], {})
+
+
+async def test_a_renewal_is_met_with_a_key_that_may_not_read_events(shop):
+    shop.stand_in.api.forbidden = ("/v1/events",)
+    await shop.subscribe("acme")
+    for month in ("02", "03"):
+        await shop.at(f"{month}-05T15:00:10")
+        await shop.use(8)
+        await shop.at(f"{month}-05T17:00")
+    assert shop.invoiced() == [8, 8]
+    assert "events can't be read" in (await shop.sender()).notes[0]
+
+
+async def test_two_teams_of_one_customer_are_listed_and_not_sent(shop):
+    """Each of the two subscriptions would bill the usage of both."""
+    await shop.subscribe("acme")
+    await shop.subscribe("labs", "cus_acme")
+    await shop.use(20)
+    await shop.at("01-06T00:00")
+    assert (await shop.sender()).shared.examples == ["acme: cus_acme"]
+    await shop.use(3, "labs")
+    await shop.at("01-07T00:00")
+    sender = await shop.sender()
+    assert (sender.shared.amount, sender.behind.amount, shop.stripe.meters.identifiers) == (23, 23, {})
+    await shop.client.senders.set_customers({"labs": shop.stripe.customer("cus_labs")})
+    await shop.at("02-06T00:00")
+    assert (await shop.sender()).shared.accounts == 0
+
+
+async def test_a_joined_account_is_listed_under_its_payer(shop):
+    subscription = await shop.subscribe("acme")
+    await shop.client.grant("branch", "api", 0, limit="soft", id="agreed")
+    await shop.client.accounts.join("branch", into="acme", move_credits=False)
+    await shop.use(103, "branch")
+    await shop.use(20)
+    await shop.at("01-06T00:00")
+    shop.stripe.cancel(subscription)
+    await shop.at("01-07T00:00")
+    assert await shop.listed() == {"dropped": 23}
+
+
+@pytest.mark.ci
+async def test_excess_over_a_hard_limit_is_withheld_until_a_backdated_upgrade_covers_it(shop):
+    await shop.client.plans.create(Plan("metered", {"api": Allowance(0, limit="soft")}))
+    await shop.client.senders.set_customers({"acme": shop.stripe.customer("cus_acme")})
+    shop.stripe.subscribe("cus_acme", {"base": 1, "calls": 1})
+    await shop.client.accounts.set_billing("acme", day=5, time_zone="UTC")
+    await shop.use(130)
+    await shop.use(110, "stranger")
+    await shop.at("01-06T12:00")
+    await shop.use(50)
+    await shop.at("01-07T00:00")
+    sender = await shop.sender()
+    assert (sender.withheld.amount, sender.unknown.accounts, shop.stripe.meters.identifiers) == (90, 0, {})
+    await shop.client.subscribe("acme", "metered", when=moment("01-06T00:00"))
+    await shop.at("02-06T00:00")
+    assert (shop.invoiced(), (await shop.sender()).withheld.amount) == ([50], 40)
