@@ -34,6 +34,7 @@ PLAN_DAYS_MAX = 3_650  # of a trial, and for which a pack is valid
 ROLLOVER_MONTHS_MAX = 120  # after which a carried amount expires, if it does
 SUBSCRIPTIONS_MAX = 50  # groups of plans and add-ons to which one account has ever subscribed
 SUBSCRIPTION_CHANGES_MAX = 5_000  # of an account in one group
+SUBSCRIPTION_SCHEDULED_MAX = 100  # facts of an account in one group that have yet to take effect
 SUBSCRIPTION_QUANTITY_MAX = 10**9
 CAPS_MAX = (
     8  # of a feature; of a plan's allowance; of an account for one feature, and as many of its customer

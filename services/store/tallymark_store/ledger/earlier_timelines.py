@@ -7,24 +7,33 @@ from collections.abc import Iterator
 from msgspec.structs import astuple, replace
 
 from tallymark_store.ledger.rules.facts import Cancellation, Due, Fact, Migration, Overrides, Quantity, Start
-from tallymark_store.ledger.rules.phases import EARLIER_FIELDS, NO_PLAN, Phase, Timeline, settings_of
+from tallymark_store.ledger.rules.phases import (
+    EARLIER_FIELDS,
+    NO_PLAN,
+    Phase,
+    Timeline,
+    phase_at,
+    settings_of,
+)
 
 
 def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
     """Return the facts that give a timeline. What is scheduled for the end of the account's month waits for the term's end."""
     found: list[Fact] = []
     previous = paid = NO_PLAN
+    is_in_trial = (phase_at(timeline, now_ns) or NO_PLAN).trial_ends_ns
     for call, phase in enumerate(timeline):
-        if previous.trial_ends_ns and previous.trial_ends_ns <= phase.start_ns:  # no fact is needed for that
-            previous = paid = (
-                replace(previous, trial_ends_ns=0, continues=False) if previous.continues else paid
-            )
-        waits = phase.start_ns == month_end_ns and not any(
-            one.trial_ends_ns for one in timeline[max(call - 1, 0) : call + 1]
-        )
-        due: Due = "term_end" if waits else phase.start_ns
+        announced_ns = min(phase.start_ns, now_ns)
+        if 0 < previous.trial_ends_ns <= phase.start_ns:  # a trial ends without a fact
+            if previous.continues and previous.plan == phase.plan:
+                paid = replace(previous, trial_ends_ns=0, continues=False)
+            elif previous.continues:
+                found.append(Cancellation(call, announced_ns, phase.start_ns, previous.plan))
+                paid = NO_PLAN if paid.plan == previous.plan else paid
+            previous = paid
+        due: Due = "term_end" if phase.start_ns == month_end_ns and not is_in_trial else phase.start_ns
         if settings_of(phase) != settings_of(previous):
-            found += _facts_between(previous, phase, (call, min(phase.start_ns, now_ns), due, phase.plan))
+            found += _facts_between(previous, phase, (call, announced_ns, due, phase.plan))
         previous, paid = phase, paid if phase.trial_ends_ns else phase
     return found
 

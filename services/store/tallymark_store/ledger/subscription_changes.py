@@ -294,7 +294,17 @@ class Schedule:
         return [one for phase in phases for one in phase.subscriptions()]
 
     def _subscriptions(self, group: str) -> list[Phase]:
-        return (phase_at(self._timelines.get(group, ()), self.now_ns) or NO_PLAN).subscriptions()
+        timeline = self._timelines.get(group, ())
+        current = phase_at(timeline, self.now_ns) or NO_PLAN
+        if (
+            current.trial_ends_ns and not current.trial_starts_ns
+        ):  # of rules 12, which don't note what it suspends
+            following = phase_at(timeline, current.trial_ends_ns) or NO_PLAN
+            return [
+                current,
+                *(following.subscriptions() if following.start_ns == current.trial_ends_ns else ()),
+            ]
+        return current.subscriptions()
 
     def _current(self, group: str) -> Phase:
         return next(iter(self._subscriptions(group)), NO_PLAN)
@@ -344,6 +354,10 @@ class Schedule:
         before = derivation.scheduled()
         derivation.run_until(self.now_ns + 1)
         after = derivation.scheduled()
+        if len(after) > max(len(before), limits.SUBSCRIPTION_SCHEDULED_MAX):
+            raise InvalidRequestError(
+                f"a subscription has at most {limits.SUBSCRIPTION_SCHEDULED_MAX} scheduled changes: withdraw some"
+            )
         derivation.run_until(TIME_END_NS)
         timeline = derivation.phases if self.has_terms else as_earlier(derivation.phases, [*known, *new])
         same = _common_length(old, timeline)

@@ -48,8 +48,11 @@ def prorated_amounts(
         former = had.amount if had is not None and had.every == gets.every and had.amount != UNLIMITED else 0
         base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
         if prorates:
-            left_ns, length_ns = _time_left(phase, window, periods[length].whole_at(phase.start_ns))
-            more = (gets.amount - former) * left_ns // length_ns
+            month = periods[length].whole_at(phase.start_ns) if _is_part(earlier, phase, window) else window
+            if window.start_ns < month.start_ns + DAY_NS and not phase.anchor_ns:
+                month = window  # a first month that begins on the billing day is whole, whatever the hour
+            length_ns = month.end_ns - month.start_ns
+            more = (gets.amount - former) * min(window.end_ns - phase.start_ns, length_ns) // length_ns
             found[uid] = min(max((former if base is None else base) + more, 0), limits.VALUE_MAX)
         elif base is not None and gets.amount == former:
             found[uid] = base
@@ -64,12 +67,11 @@ def _last_paid(earlier: Timeline) -> Phase:
     return NO_PLAN
 
 
-def _time_left(phase: Phase, window: Period, whole: Period) -> tuple[int, int]:
-    """Return the time from a phase's start to its window's end, and the length of a whole window.
-
-    A first month that begins on the billing day is whole, whatever the hour.
-    """
-    if window.start_ns < whole.start_ns + DAY_NS and not phase.anchor_ns:
-        whole = window
-    length_ns = whole.end_ns - whole.start_ns
-    return min(window.end_ns - phase.start_ns, length_ns), length_ns
+def _is_part(earlier: Timeline, phase: Phase, window: Period) -> bool:
+    """Return whether a short window counts as a part of a month. One that has begun with a whole allowance doesn't."""
+    first = phase
+    for one in reversed(earlier):
+        if one.paid is None or first.start_ns <= window.start_ns:
+            break
+        first = one if one.paid is one else first
+    return first is phase or (first.start_ns >= window.start_ns and bool(first.prorated))

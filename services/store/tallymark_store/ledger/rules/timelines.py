@@ -233,9 +233,29 @@ class Derivation:
         if fact.trial_ends_ns > self._now_ns:
             started.trial_starts_ns = trial.trial_starts_ns if trial else self._now_ns
             self._trial = started
+            if trial is not None and trial.plan != fact.plan and not fact.continues:
+                self._keep_continuation(trial, fact.trial_ends_ns)
         elif fact.continues or not fact.trial_ends_ns:
             self._paid = started
+            if trial is not None:  # what has waited for the trial's end waits for the paid term's
+                self._scheduled = [
+                    _Scheduled(one.fact, False, _names(one.fact, started)) if one.is_of_trial else one
+                    for one in self._scheduled
+                ]
         self._first_month = fact.first_month
+
+    def _keep_continuation(self, trial: _Subscription, latest_ns: int) -> None:
+        """Schedule the paid subscription that a trial was to become, now that the trial of another plan replaces it."""
+        is_cancelled = any(
+            isinstance(one.fact, Cancellation) and _names(one.fact, trial) for one in self._scheduled
+        )
+        if (start := trial.start) is not None and start.continues and not is_cancelled:
+            start = replace(
+                start, due=min(start.trial_ends_ns, latest_ns), trial_ends_ns=0, version=trial.version
+            )
+            head = start.call, start.announced_ns, start.due, start.plan
+            facts: list[Fact] = [start, Quantity(*head, trial.quantity), Overrides(*head, trial.overrides)]
+            self._scheduled += [_Scheduled(one) for one in facts]
 
     def _started(self, fact: Start, former: list[_Subscription]) -> _Subscription:
         """Return a subscription with what it keeps of the former ones: their quantity and anchor, and more if the plan stays."""
@@ -301,6 +321,9 @@ class Derivation:
         trial, self._trial = self._trial, None
         if trial is not None and trial.start is not None and trial.start.continues:
             self._paid = replace(trial, trial_starts_ns=0)
+            self._scheduled = [
+                one._replace(has_named_paid=_names(one.fact, trial)) for one in self._scheduled
+            ]
             self._first_month = "prorated" if trial.start.first_month == "prorated" else self._first_month
 
     def _end_paid(self) -> None:
