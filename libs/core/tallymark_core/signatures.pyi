@@ -325,17 +325,18 @@ class Signatures:
         caps: Pointer,
         /,
     ) -> int: ...
-    def refund_caps(
+    def correct_counts(
         self,
         caps: Pointer,
         ledger: Pointer,
+        first_rule: int,
         asked: Pointer,
         set: Pointer,
         length: int,
         stored_ns: int,
         offset: int,
         /,
-    ) -> int: ...
+    ) -> bool: ...
     def read_cap(
         self,
         caps: Pointer,

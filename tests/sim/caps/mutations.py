@@ -27,16 +27,16 @@ def _ignore_reservations() -> list[Patch]:
 
 
 def _give_nothing_back() -> list[Patch]:
-    return [(Caps, "refund", lambda *_: None)]
+    return [(Caps, "correct", lambda *_: None)]
 
 
 def _give_back_to_later_windows() -> list[Patch]:
-    original = Caps.refund
+    original = Caps.correct
 
-    def refund(self: Caps, voided: Any, place: int, cost: int, offset: int, append_ns: int) -> None:
-        original(self, voided._replace(stored_ns=append_ns), place, cost, offset, append_ns)
+    def correct(self: Caps, first_rule: int, change: Any, offset: int, append_ns: int) -> None:
+        original(self, first_rule, change._replace(stored_ns=append_ns), offset, append_ns)
 
-    return [(Caps, "refund", refund)]
+    return [(Caps, "correct", correct)]
 
 
 def _end_no_raise() -> list[Patch]:

@@ -435,24 +435,29 @@ int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const ui
     return last;
 }
 
-int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set,
-    int64_t length, int64_t stored_ns, int64_t offset) {
+bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t first_rule, const uint8_t *asked,
+    const uint8_t *set, int64_t length, int64_t stored_ns, int64_t offset) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
-    use event = {
-        offset, request.now_ns, request.time, request.account, request.feature, request.cost, 0, 0, false, NULL};
-    const tm_cap *rule;
-    int64_t need = prepare(caps, ledger, &event, &rule);
-    for (tm_shape shape = {0, 0, 0}; !need && rule->shape.checksum; shape = rule->shape, rule++) {
+    use event = {.offset = offset,
+        .append_ns = request.now_ns,
+        .time = request.time,
+        .account = request.account,
+        .feature = request.feature};
+    const tm_cap *rule = &caps->rules[first_rule];
+    int64_t rules = 0;
+    while (rule[rules].shape.checksum) rules++;
+    if (caps->state->changes + rules > caps->changes_room) return false;
+    for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
         match found = match_of(caps, rule, &(described){{set}, {{0, length}}});
         if (is_same_shape(rule->shape, shape) || !found.applies) continue;
         tm_count *count = count_of(caps, ledger, rule, &event, found.value);
         if (!is_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
         tm_tally tally = count->tally;
-        tally.used = max_i64(tally.used - request.cost, 0);
+        tally.used = max_i64(clamped((wide)tally.used + request.cost), 0);
         if (!is_late(caps, ledger, rule, &event, stored_ns, tally)) write_count(caps, offset, count, tally);
     }
-    return need;
+    return true;
 }
 
 void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account, int64_t feature,

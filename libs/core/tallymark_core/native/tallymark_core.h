@@ -1230,9 +1230,9 @@ TM_DIRECT int64_t tm_judge_caps(
 TM_LONG int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const uint8_t *others, int64_t length,
     const tm_ledger *ledger, const tm_caps *caps);
-/* Take a voided event out of the running counts that have it. Return 0, or what is needed first. */
-TM_QUICK int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set,
-    int64_t length, int64_t stored_ns, int64_t offset);
+/* Change what an earlier event adds to the running counts of some rules, by the request's cost. Return false without room. */
+TM_QUICK bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t first_rule, const uint8_t *asked,
+    const uint8_t *set, int64_t length, int64_t stored_ns, int64_t offset);
 /* Write three numbers: an account's count of a rule, when its window ends (0: none is open), and since when counts are running. */
 TM_QUICK void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account, int64_t feature,
     int64_t now, int64_t *found);

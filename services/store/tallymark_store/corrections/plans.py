@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import NamedTuple
 
@@ -22,7 +22,7 @@ from tallymark_protocol.rules.corrections import amended_value, sealed_error
 from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cells import signed
-from tallymark_store.fold.correction_steps import Charged, Ints, SealedValue, Use
+from tallymark_store.fold.correction_steps import Ints, SealedValue, Step, Use, packed
 from tallymark_store.fold.corrections import (
     NO_OFFSETS,
     Correction,
@@ -33,7 +33,10 @@ from tallymark_store.fold.corrections import (
 )
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.cap_corrections import capped_properties
+from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX
 from tallymark_store.ledger.given_back import cost_at
+from tallymark_store.ledger.versions import Charge
 
 
 class Change(msgspec.Struct):
@@ -321,20 +324,26 @@ class Charging:
         versions: of the features.
     """
 
-    def __init__(self, ledger: Ledger, schemas: SchemaTable, plan: CorrectionPlan) -> None:
+    def __init__(self, ledger: Ledger, schemas: SchemaTable, plan: CorrectionPlan, now_ns: int) -> None:
+        self._recent_ns = now_ns - WINDOW_NS_MAX
         self.versions = ledger.versions
         self._slots = ledger.usage_slots(schemas)
         self._features = list(ledger.feature_log)
         self._recounted = set(ledger.beginnings)
         self._plan = plan
+        self._capped_properties = capped_properties(ledger, plan.changes)
 
     @functools.cached_property
     def _countings(self) -> list[tuple[Counting, int]]:
         return [(Counting(self._plan.before), -1), (Counting(self._plan.after), 1)]
 
-    def charged(self, events: Iterable[Held]) -> Ints:
-        """Return the table of `Charged` for events of the plan."""
-        rows, uids = [], list({record.uid: None for _, record in self._features})
+    @functools.cached_property
+    def _uids(self) -> list[int]:
+        """The uids of the features, by place."""
+        return list({record.uid: None for _, record in self._features})
+
+    def _charges(self, events: Iterable[Held]) -> Iterator[tuple[EventRecord, Charge]]:
+        """Yield each change of an event's cost: negative for the value that it had, and positive for the value that it gets."""
         for slot, event in events:
             if slot not in self._slots:
                 continue
@@ -342,11 +351,26 @@ class Charging:
             for value, sign in values if values[0][0] != values[1][0] else ():
                 usage = None if value is None else self._slots[slot].usage_of(event, value)
                 if usage is not None and (charge := self.versions.charge_of(usage)) is not None:
-                    place, source, time_ns, cost, precedes = charge
-                    rows.append(
-                        (signed(event.account_id), uids[place], source, time_ns, precedes, sign * cost)
-                    )
-        return np.array(rows, np.int64).reshape(-1, Charged.WORDS)
+                    yield event, charge._replace(cost=sign * charge.cost)
+
+    def with_charges(self, step: Step, events: Iterable[Held]) -> Step:
+        """Add to a step what events of the plan change in recounted features, and in the counts of caps."""
+        charged, capped, sets, keys = (
+            [],
+            [],
+            dict[tuple[tuple[str, str], ...], int](),
+            self._capped_properties,
+        )
+        for event, (place, source, time_ns, cost, precedes) in self._charges(events):
+            subject = signed(event.account_id), self._uids[place], source
+            charged.append((*subject, time_ns, precedes, cost))
+            if keys is not None and time_ns > self._recent_ns:
+                named = tuple(one for one in sorted(event.properties.items()) if one[0] in keys)
+                number = sets.setdefault(named, len(sets))
+                capped.append((*subject, cost, time_ns, event.append_time_ns, event.offset, number))
+        return msgspec.structs.replace(
+            step, charged=packed(charged), capped=packed(capped), cap_properties=[*map(dict, sets)]
+        )
 
     def uses(self, events: Iterable[Held], metrics: Concerned) -> Ints:
         """Return the table of `Use` for events, as far as they have used features that aren't recounted."""

@@ -348,7 +348,7 @@ class Work:
         skipped = without(merged(partition.fold.corrections.out, _offsets(taken)), _offsets(back))
         recounts = await recounts_of(reader, taken + back, skipped)
         counted, batches = reader.end, list(_batches(plan.changes))
-        charging = Charging(partition.judged.ledger, partition.judged.schemas, plan)
+        charging = Charging(partition.judged.ledger, partition.judged.schemas, plan, reader.now_ns)
         for accounts in batches:
             own = [plan.changes[account] for account in accounts]
             step = await reader.offload(self._step, reader, plan, accounts, changes, charging)
@@ -394,7 +394,7 @@ class Work:
         times = [*times_of(events), *(plan.times or ())] if events else []
         chosen = {account: change.chosen for account, change in zip(accounts, own, strict=True)}
         deferred = self._deferred(metrics, events)
-        return Step(
+        step = Step(
             self._uid(reader),
             self._terms,
             is_revert=isinstance(self._call, CorrectionRevert),
@@ -416,10 +416,10 @@ class Work:
             ),
             deferred=deferred,
             awaited=self._awaited(metrics, events),
-            charged=packed(charging.charged(events)),
             given_back=packed(charging.uses(taken, metrics)),
             used_again=packed(charging.uses(back, metrics)),
         )
+        return charging.with_charges(step, events)
 
     async def _reach_log_end(
         self, reader: Reader, recounts: list[Recount], events: list[Held], counted: int
@@ -543,7 +543,9 @@ class Work:
             (await self._planner(reader, link.terms)).sealed_meanwhile, refused, copies
         )
         events = [held for change in plan.changes.values() for held in change.events]
-        charging = Charging(self._partition.judged.ledger, self._partition.judged.schemas, plan)
+        charging = Charging(
+            self._partition.judged.ledger, self._partition.judged.schemas, plan, reader.now_ns
+        )
         deferred = self._deferred(reader.metrics, events)
         link = msgspec.structs.replace(
             link,
@@ -551,10 +553,9 @@ class Work:
             awaited=self._awaited(reader.metrics, events),
             values=packed([row for change in plan.changes.values() for row in change.values]),
             adjustments=self._own_adjustments(reader.metrics, await changes_of(reader, plan), deferred),
-            charged=packed(await reader.offload(charging.charged, events)),
             used_again=packed(await reader.offload(charging.uses, events, reader.metrics)),
         )
-        return link, events
+        return await reader.offload(charging.with_charges, link, events), events
 
 
 def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:

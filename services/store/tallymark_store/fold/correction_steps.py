@@ -39,6 +39,13 @@ class Charged:
     WORDS = 6
 
 
+class Capped:
+    """The columns of a table of changes of what recent events add to the counts of caps: see `ledger.cap_corrections`."""
+
+    ACCOUNT, FEATURE, SOURCE, COST, TIME, STORED, OFFSET, PROPERTIES = range(8)
+    WORDS = 8
+
+
 class SealedValue:
     """The columns of a table of the values that a correction gives events of sealed periods."""
 
@@ -76,6 +83,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     # Sealed events of metrics whose lines span periods, from rules 13 on: account, uid, and the first and last time.
     awaited: list[tuple[int, int, int, int]] = []
     charged: bytes = b""  # `Charged`
+    capped: bytes = b""  # `Capped`
+    cap_properties: list[dict[str, str]] = []  # to which the column `PROPERTIES` refers by position
     # What becomes of the grants of features that aren't recounted: see `ledger.corrected_uses`.
     given_back: bytes = b""  # `Use`
     used_again: bytes = b""  # `Use`

@@ -24,7 +24,8 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts have
   cells (`fold.billings`), and accounts may subscribe to plans and have caps (`ledger`).
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
-  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Subscriptions have facts and terms (ADR 47).
+  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids, corrections and reverted loads
+  change the counts that have their events (`ledger.cap_corrections`). Subscriptions have facts and terms (ADR 47).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log

@@ -21,6 +21,7 @@ from tallymark_store.fold.rules import BILLS, EXACT_CAPS, NEVER, VERSION, LogRul
 from tallymark_store.ledger import batches, billing_records, draws, subscription_records, voids
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.balances import PRESENT, Balance, Standing, balances_of, renewal_of, standing_of
+from tallymark_store.ledger.cap_corrections import take_out_loads
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.draw_tables import Drawing, draw_tables
@@ -225,13 +226,17 @@ class Ledger:
             )
         return bool(running)
 
-    def take_schema(self, schemas: SchemaTable, before: Sources, offset: int) -> None:
-        """Make recounts due for the loads that the SCHEMA record at an offset has applied or reverted; `before` is `sources` without it."""
+    def take_schema(self, schemas: SchemaTable, before: Sources, offset: int, last_ns: int) -> None:
+        """Make recounts due for the loads that the SCHEMA record at an offset has applied or reverted; `before` is `sources` without it.
+
+        `last_ns` is the append time of the record before.
+        """
         self.learn(schemas)
         self.urgent = {}
         if switched := before.applied ^ self.sources.applied:
             usages = self.tables.usages
             usages = usages[np.isin(usages["source"], list(switched))]
+            take_out_loads(self, usages[np.isin(usages["source"], list(before.applied))], offset, last_ns)
             chains = zip(usages["account"].tolist(), usages["feature"].tolist(), strict=True)
             self.urgent = dict.fromkeys(chains)
             firsts = [core.first_grant(self.tables.native, account, place) for account, place in self.urgent]
@@ -498,6 +503,8 @@ class Ledger:
             subscription_records.take_subscriptions(self, change, offset, append_ns)
         elif isinstance(change, SetCaps):
             former = self.account_caps.of(change.account, change.feature)
+            if self._has_exact_caps:
+                self.account_caps.note_change(change, offset, append_ns)
             self.account_caps.put(change.account, change.feature, change.caps, offset)
             self.follow_caps(change.account, {change.feature})
             if self.caps is not None and (place := self.place_of(change.feature)) >= 0:

@@ -8,12 +8,15 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import TIME_ABSENT
 from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
 from tallymark_store.ledger import draws
 from tallymark_store.ledger.arrays import Bytes, Ints
+from tallymark_store.ledger.cap_corrections import changes_in, correct_counts
+from tallymark_store.ledger.caps.counter import ChangedUse
 from tallymark_store.ledger.corrected_uses import CorrectedUses
 from tallymark_store.ledger.draw_tables import event_cost
 from tallymark_store.ledger.given_back import (
@@ -61,6 +64,7 @@ def take_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> 
     if not step.given_back and not step.used_again and not step.charged:
         return []
     ledger.feature_rows.move_to(append_ns)
+    correct_counts(ledger, changes_in(ledger, step), offset, append_ns)
     for account, uid, source, time_ns, precedes, cost in unpacked(step.charged, Charged.WORDS).tolist():
         if (place := ledger.place_of(uid)) in ledger.versions.beginnings and 0 <= time_ns <= append_ns:
             charge = Charge(place, source, time_ns, cost, bool(precedes))
@@ -94,8 +98,10 @@ def _take_out_of_rows(
     uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
     charge = ledger.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))
     if charge is not None:
-        if ledger.caps is not None and charge.place in ledger.caps.places:
-            ledger.caps.refund(voided, charge.place, charge.cost, offset, append_ns)
+        if ledger.caps is not None:
+            properties = property_set(voided.properties.items())
+            change = ChangedUse(voided.account, charge.place, -charge.cost, *times, voided.offset, properties)
+            correct_counts(ledger, [change], offset, append_ns)
         draws.add_cost(ledger, voided.account, charge._replace(cost=-charge.cost), offset, append_ns)
     earlier = cost_of(voided, ledger.feature_log, schemas)
     return earlier is None or earlier.uid in ledger.beginnings

@@ -146,7 +146,7 @@ class JudgedState:
         before = ledger.sources
         self.schemas.put(record, offset)
         if switches:
-            ledger.take_schema(self.schemas, before, offset)
+            ledger.take_schema(self.schemas, before, offset, self.last_append_ns)
 
     def _take_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
         self.rules = self.rules.after(change, offset, append_ns)

@@ -3,5 +3,4 @@
 sources   which caps hold for an account
 counter   judges and counts usage
 tables    the caps as rows for the core; `counts` holds what was counted
-states    reads the counts
 """

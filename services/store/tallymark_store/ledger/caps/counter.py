@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -13,14 +13,12 @@ from tallymark_core.layouts import CapState, LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import C_EVENTS
-from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
 from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of
 from tallymark_store.ledger.caps.tables import RULE_BYTES, CapRules, digest_shape
-from tallymark_store.ledger.given_back import Voided
 from tallymark_store.ledger.postings import CAP
 from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.subscriptions import Subscriptions
@@ -30,8 +28,21 @@ _NEED_RULES, _NEED_ROOM, _REFUSED = 1, 2, 3  # as in the core, like the reasons 
 _REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
 _request: Final = struct.Struct("<Q7q").pack
 _NOBODY: Final = -1
+OF_LOAD: Final = -1  # the offset of usage that a load has brought
 _SETS_MIN: Final = 10_000  # rules below which none is dropped
 _REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024  # of replaced caps, below which no rule is dropped
+
+
+class ChangedUse(NamedTuple):
+    """A change of what a stored event uses of a feature."""
+
+    account: int
+    place: int  # of the feature
+    cost: int  # below 0: the event uses less
+    time_ns: int
+    stored_ns: int
+    offset: int  # of the event; OF_LOAD
+    properties: bytes = b""  # encoded
 
 
 class Caps:
@@ -46,6 +57,7 @@ class Caps:
     Attributes:
         counts: of all caps.
         places: of the features that some account may have a cap for.
+        is_exact: whether the log's rules are those of `EXACT_CAPS` or later.
     """
 
     def __init__(self, tables: Tables, subscriptions: Subscriptions, own: AccountCaps, salt: int) -> None:
@@ -55,7 +67,7 @@ class Caps:
         self._subscriptions = subscriptions
         self._own = own
         self._features: Sequence[FeatureRecord] = ()
-        self._is_exact = False
+        self.is_exact = False
         self._rules = CapRules(is_exact=False)
         self._replaced_bytes = 0  # of the accounts' own caps that were replaced since the rules were dropped
         self._assigned_ns = 0  # the latest instant for which rules were assigned
@@ -64,11 +76,8 @@ class Caps:
     # ------------------------------------------------------------ which caps hold
 
     def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, is_exact: bool) -> None:
-        """Go by other features, of which those with some uids have caps, and assign every account's rules again.
-
-        `is_exact` says whether the log's rules are those of `EXACT_CAPS` or later.
-        """
-        self._features, self._is_exact = features, is_exact
+        """Go by other features, of which those with some uids have caps, and assign every account's rules again."""
+        self._features, self.is_exact = features, is_exact
         self.places = frozenset(
             place for place, one in enumerate(features) if one.uid in uids and one.books and not one.deleted
         )
@@ -79,7 +88,7 @@ class Caps:
                     self.forget(account, [place])
 
     def _forget_rules(self) -> None:
-        self._rules = CapRules(is_exact=self._is_exact)
+        self._rules = CapRules(is_exact=self.is_exact)
         self._assigned_ns = self._replaced_bytes = 0
         self.counts.state[CapState.GENERATION] += 1
         common = [
@@ -100,7 +109,7 @@ class Caps:
         if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
             self._forget_rules()
         shapes = {digest_shape(one.cap, change.feature) for one in replaced if one.by_customer}
-        if not self._is_exact or not shapes:
+        if not self.is_exact or not shapes:
             return
         others: list[OwnCap | HeldCap] = [*change.caps, *self.held_by(change.account, place, now_ns)]
         if shapes := shapes - {digest_shape(one.cap, change.feature) for one in others}:
@@ -110,16 +119,16 @@ class Caps:
 
     def held_by(self, account: int, place: int, now_ns: int) -> list[HeldCap]:
         """Return the caps of a feature that hold for an account."""
-        return caps_of(self._features[place], self._subscriptions, self._own, account, now_ns)[0]
+        return self._caps_of(account, place, now_ns)[0]
+
+    def _caps_of(self, account: int, place: int, now_ns: int) -> tuple[list[HeldCap], int]:
+        record = self._features[place]
+        return caps_of(record, self._subscriptions, self._own.of(account, record.uid), account, now_ns)
 
     def _first_rule(self, account: int, place: int, now_ns: int) -> tuple[int, int]:
         """Return where an account's rules begin, and until when they hold."""
-        record, known = self._features[place], len(self._rules.held)
-        held, until_ns = caps_of(record, self._subscriptions, self._own, account, now_ns)
-        first = self._rules.first_rule(record, held)
-        if len(self._rules.held) > known:
-            self.counts.use(**self._rules.arrays)
-        return first, until_ns
+        held, until_ns = self._caps_of(account, place, now_ns)
+        return self.first_rule_of(place, held), until_ns
 
     def _assign(self, account: int, place: int, rule: int, until_ns: int) -> None:
         while not core.assign_caps(self.counts.native, account, place, rule, until_ns):
@@ -195,8 +204,7 @@ class Caps:
 
     def read(self, account: int, place: int, held: HeldCap, now_ns: int) -> tuple[int, int, int]:
         """Return an account's own count of a cap, when its window ends (0: none is open), and since when counts of values are running."""
-        rule, found = self._rules.first_rule(self._features[place], [held]), np.zeros(3, np.int64)
-        self.counts.use(**self._rules.arrays)
+        rule, found = self.first_rule_of(place, [held]), np.zeros(3, np.int64)
         core.read_cap(self.counts.native, self._tables.native, rule, account, place, now_ns, found)
         used, end_ns, since_ns = found.tolist()
         return used, end_ns, since_ns
@@ -242,22 +250,29 @@ class Caps:
         if state[CapState.CROSSINGS]:
             self._post_crossings(offset, append_ns)
 
-    def refund(self, voided: Voided, place: int, cost: int, offset: int, append_ns: int) -> None:
-        """Take a voided event out of the running windows that have counted it."""
-        if append_ns < self._assigned_ns:
-            self._forget_rules()
-        request = _request(voided.account, place, cost, 0, voided.time_ns, append_ns, False, False)
-        properties = property_set(voided.properties.items())
-        while need := core.refund_caps(
+    def first_rule_of(self, place: int, held: Sequence[HeldCap]) -> int:
+        """Return where the rules of some caps of a feature begin. The number holds until the next event is counted or judged."""
+        known = len(self._rules.held)
+        first = self._rules.first_rule(self._features[place], held)
+        if len(self._rules.held) > known:
+            self.counts.use(**self._rules.arrays)
+        return first
+
+    def correct(self, first_rule: int, change: ChangedUse, offset: int, append_ns: int) -> None:
+        """Change what an event adds to those counts of some rules whose running windows have the event."""
+        account, place, cost, time_ns, stored_ns, _, properties = change
+        request = _request(account, place, cost, 0, time_ns, append_ns, False, False)
+        while not core.correct_counts(
             self.counts.native,
             self._tables.native,
+            first_rule,
             request,
             properties,
             len(properties),
-            voided.stored_ns,
+            stored_ns,
             offset,
         ):
-            self._serve(need, offset, append_ns)
+            self.counts.make_room()
 
     def erase(self, accounts: Sequence[int], offset: int) -> None:
         """End the counts of erased accounts, whose values may name people."""
@@ -289,7 +304,7 @@ class Caps:
             label = self._own.add_label(
                 Label(offset, account, held.cap.code, value),
                 is_customers=held.source == "customer",
-                is_exact=self._is_exact,
+                is_exact=self.is_exact,
             )
             tables.ready()
             tables.counters[LedgerCounters.POSTINGS] += 1

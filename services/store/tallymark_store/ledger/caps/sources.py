@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -12,8 +12,9 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapSource
 from tallymark_protocol.model import Allowance, Cap
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.records import OwnCap
+from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.ledger.subscriptions import Subscriptions
 
@@ -41,13 +42,31 @@ class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
 CustomerLabels = Mapping[int, Label]  # of one account, the last used at the end; replaced, and never changed
 _NO_LABELS: Final[CustomerLabels] = {}
 _OF_CUSTOMER: Final = 1 << 62  # this bit marks the number of a customer's label
+_EARLIER_PARTS: Final = 2  # of `_Stored`, which a replica of an earlier release encodes
 _FORGOTTEN: Final = "(customer)"  # stands for the code of a customer's cap once its label is dropped
+
+
+class ReplacedCaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The caps of a feature that an account, or its customer, had before a record. They lack their amounts."""
+
+    offset: int  # of the record
+    append_ns: int
+    feature: int  # its uid
+    by_customer: bool
+    caps: list[OwnCap]
+
+
+CapHistory = tuple[ReplacedCaps, ...]  # of one account, by offset
+WINDOW_NS_MAX: Final = 32 * DAY_NS  # no running window has an event that was stored longer ago
+# Entries of a history for each feature, of the account and of its customer. An older event goes by the oldest entry.
+_HISTORY_MAX: Final = {False: 32, True: 4}
 
 
 class _Stored(msgspec.Struct, array_like=True):
     own: dict[int, dict[int, list[OwnCap]]]
     labels: dict[int, Label]
     customer_labels: dict[int, dict[int, Label]] = {}
+    histories: dict[int, CapHistory] = {}
 
 
 class _Former(NamedTuple):
@@ -58,6 +77,7 @@ class _Former(NamedTuple):
     own: OwnCaps
     customer_labels: CustomerLabels
     labels: dict[int, Label]  # that the record has changed
+    history: CapHistory
 
 
 class AccountCaps:
@@ -73,6 +93,7 @@ class AccountCaps:
         self.by_account: dict[int, OwnCaps] = dict(stored.own)
         self._labels = stored.labels  # by number
         self._customer_labels: dict[int, CustomerLabels] = dict(stored.customer_labels)  # by account
+        self._histories = stored.histories  # by account
         self._undo: list[_Former] = []
 
     @property
@@ -84,6 +105,45 @@ class AccountCaps:
         """Return an account's own caps of a feature, also those that have expired."""
         return self.by_account.get(account, _NONE).get(uid, [])
 
+    def at(self, account: int, uid: int, offset: int) -> list[OwnCap]:
+        """Return `of` as it was at an offset of the last `WINDOW_NS_MAX`, but for the amounts."""
+        later = [
+            one for one in self._histories.get(account, ()) if one.feature == uid and one.offset > offset
+        ]
+        present = self.of(account, uid)
+        return [
+            cap
+            for by_customer in (False, True)
+            for cap in next((one.caps for one in later if one.by_customer == by_customer), present)
+            if cap.by_customer == by_customer
+        ]
+
+    def all_of(self, account: int) -> list[Cap]:
+        """Return an account's own caps of all features, with those of its history."""
+        former = (one.caps for one in self._histories.get(account, ()))
+        return [one.cap for caps in (*self.by_account.get(account, _NONE).values(), *former) for one in caps]
+
+    def note_change(self, change: SetCaps, offset: int, append_ns: int) -> None:
+        """Keep the caps that a record is about to replace, if the new ones count other usage or have other ends."""
+        account, uid = change.account, change.feature
+        history = [
+            one for one in self._histories.get(account, ()) if one.append_ns > append_ns - WINDOW_NS_MAX
+        ]
+        for by_customer, most in _HISTORY_MAX.items():
+            old, new = (
+                [_without_amounts(one) for one in caps if one.by_customer == by_customer]
+                for caps in (self.of(account, uid), change.caps)
+            )
+            if old != new:
+                history.append(ReplacedCaps(offset, append_ns, uid, by_customer, old))
+                alike = [one for one in history if (one.feature, one.by_customer) == (uid, by_customer)]
+                if len(alike) > most:
+                    history.remove(alike[0])
+        self._keep(account, offset)
+        self._histories.pop(account, None)
+        if history:
+            self._histories[account] = tuple(history)
+
     def _keep(self, account: int, offset: int, labels: dict[int, Label] | None = None) -> None:
         """Note what an account has, before the record at an offset changes it."""
         if labels or not self._undo or self._undo[-1][:2] != (offset, account):
@@ -91,7 +151,9 @@ class AccountCaps:
                 self.by_account.get(account, _NONE),
                 self._customer_labels.get(account, _NO_LABELS),
             )
-            self._undo.append(_Former(offset, account, own, customer, labels or {}))
+            self._undo.append(
+                _Former(offset, account, own, customer, labels or {}, self._histories.get(account, ()))
+            )
 
     def put(self, account: int, uid: int, caps: list[OwnCap], offset: int) -> None:
         """Replace an account's own caps of a feature, by the record at an offset."""
@@ -131,8 +193,9 @@ class AccountCaps:
     def erase(self, account: int, offset: int) -> None:
         """Remove an account's caps, and the values in its labels: they may name people."""
         labels = {number: one for number, one in self._labels.items() if one.account == account and one.value}
-        if labels or account in self.by_account or account in self._customer_labels:
+        if labels or any(account in one for one in (self.by_account, self._customer_labels, self._histories)):
             self._keep(account, offset, labels)
+            self._histories.pop(account, None)
             self.by_account.pop(account, None)
             self._labels |= _without_values(labels)
             if account in self._customer_labels:
@@ -145,31 +208,43 @@ class AccountCaps:
 
     def _earlier(
         self, applied: int
-    ) -> tuple[dict[int, OwnCaps], dict[int, Label], dict[int, CustomerLabels]]:
+    ) -> tuple[dict[int, OwnCaps], dict[int, Label], dict[int, CustomerLabels], dict[int, CapHistory]]:
+        histories = dict(self._histories)
         own, labels, customer = dict(self.by_account), dict(self._labels), dict(self._customer_labels)
         for former in reversed(self._undo):
             if former.offset >= applied:
                 own[former.account], customer[former.account] = former.own, former.customer_labels
                 labels |= former.labels
+                histories[former.account] = former.history
         return (
             {account: own[account] for account in sorted(own) if own[account]},
             {number: one for number, one in labels.items() if one.offset < applied},
             {account: customer[account] for account in sorted(customer) if customer[account]},
+            {account: histories[account] for account in sorted(histories) if histories[account]},
         )
 
     def take_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
-        self.by_account, self._labels, self._customer_labels = self._earlier(applied)
+        self.by_account, self._labels, self._customer_labels, self._histories = self._earlier(applied)
         self._undo = [one for one in self._undo if one.offset < applied]
 
     def encode(self, applied: int, keeps: Callable[[int], bool] = lambda _: True) -> bytes:
         """Return the state as of the folded offset, of all accounts or of some; empty where there is nothing."""
-        own, labels, customer = self._earlier(applied)
-        own = {account: caps for account, caps in own.items() if keeps(account)}
-        labels = {number: one for number, one in labels.items() if keeps(one.account)}
-        if customer := {account: one for account, one in customer.items() if keeps(account)}:
-            return msgspec.msgpack.encode((own, labels, customer))
-        return msgspec.msgpack.encode((own, labels)) if own or labels else b""
+        own, labels, customer, histories = self._earlier(applied)
+        parts = [
+            {account: caps for account, caps in own.items() if keeps(account)},
+            {number: one for number, one in labels.items() if keeps(one.account)},
+            {account: one for account, one in customer.items() if keeps(account)},
+            {account: one for account, one in histories.items() if keeps(account)},
+        ]
+        while len(parts) > _EARLIER_PARTS and not parts[-1]:
+            parts.pop()
+        return msgspec.msgpack.encode(parts) if any(parts) else b""
+
+
+def _without_amounts(own: OwnCap) -> OwnCap:
+    cap = msgspec.structs.replace(own.cap, amount=None, amounts={}, alert_at_percent=[])
+    return msgspec.structs.replace(own, cap=cap)
 
 
 def _without_values(labels: Mapping[int, Label]) -> dict[int, Label]:
@@ -177,7 +252,7 @@ def _without_values(labels: Mapping[int, Label]) -> dict[int, Label]:
 
 
 def caps_of(
-    record: FeatureRecord, subscriptions: Subscriptions, own: AccountCaps, account: int, now_ns: int
+    record: FeatureRecord, subscriptions: Subscriptions, own: Sequence[OwnCap], account: int, now_ns: int
 ) -> tuple[list[HeldCap], int]:
     """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
 
@@ -189,7 +264,7 @@ def caps_of(
     found |= {
         (False, cap.code): HeldCap(cap, "plan") for cap in _of_plans(record, subscriptions, account, now_ns)
     }
-    running = [one for one in own.of(account, record.uid) if not 0 < one.expires_ns <= now_ns]
+    running = [one for one in own if not 0 < one.expires_ns <= now_ns]
     for one in sorted(running, key=lambda one: one.expires_ns > 0):
         found[one.by_customer, one.cap.code] = HeldCap(
             one.cap, "customer" if one.by_customer else "account", one.expires_ns

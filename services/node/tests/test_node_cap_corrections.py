@@ -1,0 +1,107 @@
+"""Voids, corrections and loads change a cap's count by what the count has of their events."""
+
+import pytest
+
+from tallymark import Allowance, Cap, Event, Plan
+from tallymark_store.ledger import ledger_parts, restored_ledger
+
+from .test_node_caps import DAILY, at, site
+
+__all__ = ["site"]
+pytestmark = pytest.mark.ci
+
+MEMBER, MONTHLY = Cap("member", 100, "month", per="member"), Cap("monthly", 900, "month")
+MARCH = at(3, 1), at(4, 1)
+
+
+async def send(site, value, name, time=None, **properties):
+    assert (await site.client.ingest(Event("acme", "calls", value, time, properties, id=name))).ok
+
+
+async def correct(site, name, **choice):
+    corrections = site.client.corrections
+    await corrections.apply(await corrections.preview("calls", MARCH, account="acme", **choice), name)
+
+
+async def used_by_members(site):
+    found = await site.client.caps.list("acme")
+    return {value.value: value.used for one in found for value in one.values}
+
+
+async def test_a_correction_gives_room_back_and_its_revert_takes_it_again(site):
+    await site.define(MEMBER, MONTHLY)
+    for name, member in (("call", "ann"), ("replay", "ann"), ("other", "bob")):
+        await send(site, 50, name, at(3, 12, 10, 19), member=member)
+    assert (await site.take(1, member="ann")).cap == "member"
+    await correct(site, "replayed", repeats=True)
+    assert (await used_by_members(site), (await site.used())["monthly"]) == ({"ann": 50, "bob": 50}, 100)
+    await correct(site, "renamed", where={"member": "bob"}, properties={"member": "cy"})
+    await site.go_to(at(3, 12, 11))
+    assert await used_by_members(site) == {"ann": 50, "bob": 0, "cy": 50}
+    for name in ("replayed", "renamed"):
+        await site.client.corrections.revert("calls", name)
+    assert await used_by_members(site) == {"ann": 100, "bob": 50, "cy": 0}
+    assert (await site.used())["monthly"] == 150
+
+
+async def test_a_correction_changes_no_window_that_lacks_its_events(site):
+    await send(site, 1, "before the cap", kind="wrong")
+    await site.define(DAILY)
+    await send(site, 2, "late", at(3, 11), kind="wrong")
+    await send(site, 4, "counted", kind="wrong")
+    await send(site, 8, "right")
+    await correct(site, "wrong", where={"kind": "wrong"})
+    assert await site.used() == {"daily": 8}
+    await site.go_to(at(3, 13, 9))
+    await send(site, 16, "next day")
+    await site.client.corrections.revert("calls", "wrong")
+    assert await site.used() == {"daily": 16}
+
+
+@pytest.mark.parametrize("source", ["account", "feature", "plan"])
+async def test_a_void_gives_back_what_was_counted_though_the_cap_was_away(site, source):
+    async def switch(*caps):
+        client = site.client
+        if source == "feature":
+            await site.define(*caps)
+        elif source == "plan":
+            await client.subscribe("acme", "capped" if caps else "open", when="now")
+        else:
+            await (
+                client.caps.set("acme", "api", *caps) if caps else client.caps.remove("acme", "api", "daily")
+            )
+
+    for code, caps in (("capped", [DAILY]), ("open", [])):
+        await site.client.plans.create(Plan(code, {"api": Allowance(1_000, caps=caps)}))
+    await switch(DAILY)
+    for value in (1, 2, 32):
+        await send(site, value, f"counted {value}")
+    await switch()
+    await send(site, 8, "uncounted")
+    await site.client.void("acme", "calls", id="counted 1")
+    await switch(DAILY)
+    judged = site.node._store.store.partitions[0].judged
+    parts = ledger_parts(judged.ledger, judged.end, judged.last_append_ns)
+    number, uid = await site.client.account_number("acme"), judged.ledger.features[0].uid
+    restored = restored_ledger(parts, 0).account_caps
+    assert all(
+        restored.at(number, uid, one) == judged.ledger.account_caps.at(number, uid, one)
+        for one in range(judged.end)
+    )
+    for name in ("uncounted", "counted 2"):
+        await site.client.void("acme", "calls", id=name)
+    assert await site.used() == {"daily": 32}
+
+
+async def test_a_monthly_cap_follows_a_load_out_of_the_month(site):
+    client = site.client
+    await site.define(DAILY, MONTHLY)
+    load = await client.loads.create("calls", "import")
+    await client.ingest([Event("acme", load.code, value, None, {"n": str(value)}) for value in (100, 200)])
+    await client.loads.apply("calls", "import")
+    await send(site, 5, "own")
+    assert await site.used() == {"daily": 5, "monthly": 305}
+    await correct(site, "too much", where={"n": "100"})
+    assert await site.used() == {"daily": 5, "monthly": 205}
+    await client.loads.revert("calls", "import")
+    assert await site.used() == {"daily": 5, "monthly": 5}
