@@ -237,3 +237,52 @@ async def test_excess_over_a_hard_limit_is_withheld_until_a_backdated_upgrade_co
     await shop.client.subscribe("acme", "metered", when=moment("01-06T00:00"))
     await shop.at("02-06T00:00")
     assert (shop.invoiced(), (await shop.sender()).withheld.amount) == ([50], 40)
+
+
+async def close_january(shop):
+    """Close a month with 30 of excess on its second day, and 50 on its last day."""
+    await shop.client.plans.create(Plan("metered", {"api": Allowance(0, limit="soft")}))
+    await shop.client.senders.set_customers({"acme": shop.stripe.customer("cus_acme")})
+    await shop.client.accounts.set_billing("acme", day=5, time_zone="UTC")
+    await shop.at("01-06T12:00")
+    await shop.use(130)
+    await shop.at("02-04T12:00")
+    await shop.use(50)
+    await shop.at("02-05T12:00")
+    await shop.client.close_bills((await shop.client.bill("acme", "last")).month)
+
+
+def reported(shop, event_name="overage"):
+    meter = shop.stripe.meters.create(event_name)["id"]
+    return shop.stripe.meters.total("cus_acme", meter, 0, 2**40)
+
+
+async def open_overage(shop):
+    """Return how much payable overage the next bill has as adjustments."""
+    lines = [one for one in (await shop.client.bill("acme", "2027-03")).adjustments if one.feature]
+    return sum(line.change.difference - line.over_hard_limit for line in lines)
+
+
+@pytest.mark.parametrize(("day", "sent"), [("02-06", 180), ("02-20", 50), ("03-20", 0)])
+async def test_excess_that_becomes_payable_in_a_closed_bill_is_billed_once(shop, day, sent):
+    """The sender reports the hours that aren't too old, and the next bill has the rest."""
+    await close_january(shop)
+    await shop.client.grant("acme", "api", 0, id="divides the month", starts_at=moment("01-20T00:00"))
+    await shop.at(f"{day}T00:00")
+    await shop.client.subscribe("acme", "metered", when=moment("01-06T00:00"))
+    assert await open_overage(shop) == 180 - sent
+    await shop.at(f"{day}T01:00")
+    assert reported(shop) == sent
+
+
+async def test_a_sender_of_adjustments_reports_only_payable_overage(shop):
+    await shop.client.senders.delete((await shop.sender()).id)
+    shop.stripe.meters.create("late")
+    await shop.send(f"tallymark.adjustments.{OVERAGE}", "late")
+    await close_january(shop)
+    await shop.use(7, when="02-04T13:00")
+    await shop.at("02-06T00:00")
+    assert (reported(shop, "late"), (await shop.sender()).withheld.amount) == (0, 7)
+    await shop.client.subscribe("acme", "metered", when=moment("02-01T00:00"))
+    await shop.at("02-07T00:00")
+    assert (reported(shop, "late"), await open_overage(shop)) == (57, 0)

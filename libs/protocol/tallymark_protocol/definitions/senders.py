@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final, Literal, get_args
 
 from tallymark_protocol import limits
-from tallymark_protocol.metric_kinds import MetricKind
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 
@@ -34,6 +34,12 @@ def uninvoiced_code(sender_id: str) -> str:
 def reported_metric(code: str) -> str:
     """Return the code of the metric whose usage, or whose adjustments, a sender of some code reports."""
     return MetricKind.ADJUSTMENTS.name_in(code)
+
+
+def withheld_metric(code: str) -> str:
+    """Return the code of the metric whose sum is the withheld part of an overage metric (ADR 48); "" for another metric."""
+    is_overage = kind_of(code) is MetricKind.OVERAGE
+    return MetricKind.ALERTS.code(MetricKind.OVERAGE.name_in(code)) if is_overage else ""
 
 
 def oldest_reportable(now_ns: int, zone: ZoneTable) -> int:

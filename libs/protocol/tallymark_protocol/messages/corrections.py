@@ -185,6 +185,12 @@ class AdjustmentLine(AdjustmentInfo, frozen=True):
     bill: tuple[int, int] | None = None  # the account and the end of the bill that has settled it
     payer: tuple[int, str] | None = None  # the account that has the adjusted line, if another one
     plans: list[PlanLine] = []  # the differences of the bill's plan lines: of quantities, or of one feature
+    is_after_terms: bool = False  # whether the period ends after `LogRules.terms_ns`
+
+    @property
+    def withheld(self) -> int:
+        """The part of the difference that no sender reports: overage that isn't payable."""
+        return self.details.hard if self.details is not None and self.is_after_terms else 0
 
 
 class AdjustmentList(Message, frozen=True, tag="adjustment_list"):

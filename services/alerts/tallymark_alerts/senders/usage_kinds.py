@@ -7,19 +7,18 @@ from contextlib import suppress
 from fractions import Fraction
 from typing import Final
 
-from tallymark import AlreadyExistsError, AsyncClient, TotalChange, Totals
+from tallymark import AlreadyExistsError, AsyncClient, Totals
 from tallymark.answers.corrections import change_of
 from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage
-from tallymark_protocol.definitions.features import alerts_metric
-from tallymark_protocol.definitions.senders import reported_metric
+from tallymark_protocol.definitions.senders import reported_metric, withheld_metric
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import (
+    AdjustmentLine,
     JoinTerm,
     Settlement,
 )
-from tallymark_protocol.metric_kinds import MetricKind
 from tallymark_protocol.periods.instants import SECOND_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 
@@ -36,7 +35,7 @@ class OverageUsage(ClusterUsage):
 
     @property
     def _withheld_code(self) -> str:
-        return alerts_metric(MetricKind.OVERAGE.name_in(self._sender.metric_code))
+        return withheld_metric(self._sender.metric_code)
 
     async def _usage(self, span: Period) -> dict[int, Used]:
         before = {row.account_id: row async for row in self._listed(span, self._withheld_code)}
@@ -154,25 +153,30 @@ class AdjustmentUsage(ClusterUsage):
                 await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
         return 0
 
-    async def _settled(self, account_id: int | None, span: Period) -> list[tuple[int, TotalChange]]:
-        """Return the changes that the sender has settled within a span, each with that instant."""
+    async def _settled(self, account_id: int | None, span: Period) -> list[AdjustmentLine]:
+        """Return the adjustments that the sender has settled within a span."""
         code = reported_metric(self._sender.metric_code)
         own = []
         for one in await self._client.adjustments._lines(code, account_id, TIMEOUT_S):
             if one.settlement == Settlement("invoice", self._sender_id):
-                own.append((one.settled_ns, change_of(one.change)))
+                own.append(one)
                 if one.payer is not None:
                     self._earlier[one.change.account_id] = JoinTerm(
                         one.change.account_id, *one.payer, 0, TIME_END_NS
                     )
-        return [(time_ns, change) for time_ns, change in own if span.start_ns <= time_ns < span.end_ns]
+        return [one for one in own if span.start_ns <= one.settled_ns < span.end_ns]
 
     async def _usage(self, span: Period) -> dict[int, Used]:
         found: dict[int, Used] = {}
-        for _, change in await self._settled(None, span):
+        for one in await self._settled(None, span):
+            change = change_of(one.change)
             known = found.get(change.account_id, Used(change.account))
             found[change.account_id] = Used(
-                change.account, known.amount + change.difference, known.events + 1, has_negative=True
+                change.account,
+                known.amount + _payable(one),
+                known.events + 1,
+                has_negative=True,
+                withheld=known.withheld + one.withheld,
             )
         return found
 
@@ -182,9 +186,13 @@ class AdjustmentUsage(ClusterUsage):
         for part, _ in await self._client.series(
             account_id, self._ledger, span, unit=unit, timeout=TIMEOUT_S
         ):
-            own = [change.difference for time_ns, change in settled if part.start_ns <= time_ns < part.end_ns]
+            own = [_payable(one) for one in settled if part.start_ns <= one.settled_ns < part.end_ns]
             found.append((part, sum(own), len(own)))
         return found
+
+
+def _payable(line: AdjustmentLine) -> int:
+    return change_of(line.change).difference - line.withheld
 
 
 def usage_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterUsage:

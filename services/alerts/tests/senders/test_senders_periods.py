@@ -104,3 +104,30 @@ async def test_a_lost_answer_about_a_part_is_asked_for_again() -> None:
     await scene.instance().run()
     assert scene.account.times["cus_1"] == [(HALF_NS // SECOND - 1, 8), ((HOUR_NS + HOUR) // SECOND - 1, 18)]
     assert len({report.time_ns for report in scene.outlet.sent}) == 2
+
+
+@pytest.mark.parametrize(("sender_count", "allowed"), [(1, ("/v",)), (100, ("/v",)), (1, ())])
+@pytest.mark.long
+def test_idle_senders_together_read_under_a_thousand_times_a_month(
+    sender_count: int, allowed: tuple[str, ...]
+) -> None:
+    """Also with a key that may read nothing. A sender that never had usage doesn't read at all."""
+
+    async def run() -> None:
+        scene, reads = scene_of(), []
+        scene.account.allowed, ask = allowed, scene.outlet.ask
+        scene.outlet.ask = lambda path: reads.append(path) or ask(path)
+        unused = Scene()
+        unused.outlet.ask = scene.outlet.ask
+        for minutes in range(0, 32 * 24 * 60, 10):
+            if minutes == 24 * 60:
+                reads.clear()
+            for one in (scene, unused):
+                await one.reporter.run(sender_count=sender_count)
+                await one.reporter.follow()
+            await asyncio.sleep(600)
+        assert scene.total("cus_1") == 26
+        assert 0 < len(reads) * sender_count < 1_000
+        print("READS", len(reads))
+
+    run_virtual(run())

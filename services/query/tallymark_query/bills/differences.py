@@ -197,7 +197,17 @@ def _of_feature(
         is_sealed=True,
     )
     details = AdjustmentDetails(source, None, int128.to_bytes(included_now - included), hard_now - hard)
-    return AdjustmentLine("", change, "", False, 0, uid=key.uid, details=details, plans=plans)
+    return AdjustmentLine(
+        "",
+        change,
+        "",
+        False,
+        0,
+        uid=key.uid,
+        details=details,
+        plans=plans,
+        is_after_terms=key.end_ns > terms_ns,
+    )
 
 
 def _bytes(total: int | None) -> bytes | None:

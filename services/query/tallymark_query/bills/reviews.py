@@ -241,7 +241,12 @@ class _Review:
             )
         ]
         parts = SentParts(
-            senders, around.asking, self._reader.partition_count, self._joins, around.clock.now_ns()
+            senders,
+            around.asking,
+            self._reader.partition_count,
+            self._joins,
+            now_ns=around.clock.now_ns(),
+            terms_ns=page.stored.terms_ns,
         )
         for bill, line in due:
             mark = marks if isinstance(marks, Mark) else marks[bill.account_id]

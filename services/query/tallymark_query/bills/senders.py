@@ -11,7 +11,7 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.definitions.senders import ledger_code, oldest_reportable
+from tallymark_protocol.definitions.senders import ledger_code, oldest_reportable, withheld_metric
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     AdjustmentDetails,
@@ -58,21 +58,33 @@ def _adds_events(sender: Sender) -> bool:
     return aggregation.subtracts and not aggregation.is_over_time
 
 
+def _payable(line: AdjustmentLine) -> int:
+    return difference_of(line.change) - line.withheld
+
+
 class SentParts:
     """Settles adjustments by the senders of one moment. Methods raise as `Asking.ask`."""
 
     def __init__(
-        self, senders: Sequence[Sender], asking: Asking, partition_count: int, joins: Joins, now_ns: int
+        self,
+        senders: Sequence[Sender],
+        asking: Asking,
+        partition_count: int,
+        joins: Joins,
+        *,
+        now_ns: int,
+        terms_ns: int,
     ) -> None:
         self._senders = senders
         self._asking = asking
         self._partition_count = partition_count
         self._joins = joins
         self._now_ns = now_ns
+        self._terms_ns = terms_ns
 
     async def settled(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
         """Return an adjustment of a bill as open, as settled by a sender, or in two parts; nothing if nothing is due."""
-        if difference_of(line.change):
+        if difference_of(line.change) or line.withheld:
             return await self._parts(line, await self._with_other_causes(line, mark), bill)
         return await self._moved_parts(line, mark, bill) or [line] * is_due(line)
 
@@ -134,15 +146,9 @@ class SentParts:
             for one in bill.adjustments
             if (one.uid, one.change.end_ns) == (line.uid, change.end_ns) and one.details is not None
         ]
-        by_sender = sum(
-            difference_of(one.change) for one in earlier if one.settlement and one.settlement.way == "sender"
-        )
+        by_sender = sum(_payable(one) for one in earlier if one.settlement and one.settlement.way == "sender")
         if sender.record.start_ns <= change.start_ns:
-            unsent = (
-                await self._unreported(sender, line, oldest_ns)
-                - sum(difference_of(one.change) for one in earlier)
-                + by_sender
-            )
+            unsent = await self._unreported(sender, line, oldest_ns) - sum(map(_payable, earlier)) + by_sender
         elif bill.closed_ns and _adds_events(sender):
             # The ledger has nothing of the line's beginning, so the events tell what has come since the closing.
             corrections = {one.correction for one in (line, *earlier)}
@@ -152,12 +158,15 @@ class SentParts:
                 )
             except InvalidRequestError:  # raw events are gone
                 return [line]
-            unsent = difference_of(change) - (later - by_sender)
+            unsent = _payable(line) - (later - by_sender)
         else:
             return [line]
-        if unsent in {0, difference_of(change)}:
+        if change.start_ns < self._terms_ns and any(one.withheld for one in (line, *earlier)):
+            # Some of this month's excess is from before senders withheld it, and the line doesn't say how much.
+            unsent = sorted((0, unsent, _payable(line)))[1]
+        if unsent in {0, _payable(line)}:
             return [line if unsent else sent]
-        between = int128.to_bytes(int128.from_bytes(change.before or int128.ZERO) + unsent)
+        between = int128.to_bytes(int128.from_bytes(change.before or int128.ZERO) + unsent + line.withheld)
         return [
             msgspec.structs.replace(
                 line,
@@ -193,6 +202,9 @@ class SentParts:
                 ]
                 found += sum(row.stats.total(aggregation) or 0 for row in used.rows)
                 found -= sum(int128.from_bytes(row.stats.sum) for row in reported.rows) * unit
+                if code := withheld_metric(sender.record.metric_code):
+                    withheld = await self._read(code, one, hours)
+                    found -= sum(int128.from_bytes(row.stats.sum) for row in withheld.rows)
         return int(abs(found) // unit * unit) * (1 if found > 0 else -1)  # reports are whole numbers
 
     async def _stored_later(
@@ -205,9 +217,10 @@ class SentParts:
     ) -> int:
         """Return by how much a sum of a span has grown since a closing: by events, by voids, and by some corrections."""
         found, has_values = 0, sender.metric.schema.aggregation.has_values
+        subtracted = sender.voids or withheld_metric(sender.record.metric_code)
         for account, piece in self._pieces(line, span):
             partition = partition_of(account, self._partition_count)
-            for code, sign in ((sender.record.metric_code, 1), (sender.voids, -1))[: 1 + bool(sender.voids)]:
+            for code, sign in ((sender.record.metric_code, 1), (subtracted, -1))[: 1 + bool(subtracted)]:
                 offset: int | None = 0
                 while offset is not None:
                     asked = StoreEvents(

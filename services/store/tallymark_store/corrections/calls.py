@@ -220,7 +220,7 @@ def adjustment_line(partition: Partition, name: str, due_ns: int = 0) -> Adjustm
     return AdjustmentLine(
         name, change, one.correction, one.is_revert, one.created_ns, one.settlement, one.settled_ns, uid,
         fold.bills.details.get(name), due_ns, fold.bills.settled.get(name),
-        plans=fold.bills.plans.differences.get(name, []),
+        plans=fold.bills.plans.differences.get(name, []), is_after_terms=change.end_ns > fold.rules.terms_ns,
     )  # fmt: skip
 
 
