@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from tallymark_protocol.definitions.features import EVERY_PLAN
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.ledger.account_grants import Counter, Source
-from tallymark_store.ledger.records import Carried
 from tallymark_store.ledger.rules.draw_order import Offer, Rank, Tranche, seniorities, shares_of, tranches_of
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.rules.rollover import Carried
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger

@@ -62,12 +62,14 @@ MONTH: Final = np.dtype(
         *_fields("<u4", "feature next"),
     ]
 )
+IS_WITHHELD: Final = "unused"  # checkpoints store the names of fields, and those of format 12 have this one
 USAGE: Final = np.dtype(
     [
         ("account", "<u8"),
         *_fields("<i8", "start_ns end_ns last_ns"),
         *_fields("<u8", "cost over", 2),
-        *_fields("<u4", "feature source next is_withheld"),
+        *_fields("<u4", "feature source next"),
+        (IS_WITHHELD, "<u4"),
     ]
 )
 POSTING: Final = np.dtype(

@@ -16,7 +16,7 @@ from tallymark_store.ledger.account_grants import DEFAULT
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.plan_rows import PlanRows
 from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
-from tallymark_store.ledger.tables import HARD, Rows, Tables, number_of
+from tallymark_store.ledger.tables import HARD, IS_WITHHELD, Rows, Tables, number_of
 from tallymark_store.ledger.windows import PlanState, Window, Windows
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
     stored = tables.keep_usage(offset, row)
     stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
     stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
-    stored["is_withheld"] = bool(usage.withheld)
+    stored[IS_WITHHELD] = bool(usage.withheld)
 
 
 def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int) -> None:

@@ -17,9 +17,8 @@ from tallymark_protocol.definitions.features import EVERY_ADD_ON, UNLIMITED
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
-from tallymark_store.ledger.records import Carried
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
-from tallymark_store.ledger.rules.rollover import FOREVER, surviving, total
+from tallymark_store.ledger.rules.rollover import FOREVER, Carried, surviving, total
 
 
 class Tranche(NamedTuple):
