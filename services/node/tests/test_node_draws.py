@@ -10,6 +10,7 @@ from tallymark import (
     AggType,
     Allowance,
     AsyncClient,
+    DimensionFilter,
     Draw,
     Event,
     Feature,
@@ -27,6 +28,8 @@ from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
 from tallymark_store.ledger.replay import replay
+from tallymark_store.queries import raw_reads
+from tallymark_store.queries.scan.value_pages import ValuesScan
 
 pytestmark = pytest.mark.ci
 
@@ -73,7 +76,12 @@ class Site:
 async def site(tmp_path):
     found = Site(tmp_path)
     await found.start()
-    schema = MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+    schema = MetricSchema(
+        code="calls",
+        agg_type=AggType.SUM,
+        period_type=PeriodType.CALENDAR,
+        filters=[DimensionFilter(key="model")],
+    )
     await found.client.metrics.create(schema)
     await found.client.features.create(Feature("api", [Draw("calls")]))
     await found.client.plans.create(Plan("plain", {"api": Allowance(100)}))
@@ -268,3 +276,31 @@ async def test_a_take_waits_for_raw_events_while_other_accounts_go_on(site, monk
         assert not take.done()
         may_end.set()
         assert (await take).left == 509
+
+
+# ---------------------------------------------------------------- backdated changes
+
+
+async def test_a_change_that_is_dated_back_by_a_minute_reads_the_events_of_that_minute(site, monkeypatch):
+    client = site.client
+    prices = Draw("calls", by="model", rates={"large": 3}, otherwise=1)
+    await client.features.update(Feature("api", [prices]))
+    await client.plans.create(Plan("soft", {"api": Allowance(100, limit="soft")}))
+    await client.subscribe("acme", "soft")
+    await client.ingest([Event("acme", "calls", 1) for _ in range(500)])
+    await site.go_to(5, 20, 12, 0, 30)
+    late = [
+        Event("acme", "calls", value, properties={"model": "large"}, id=f"e{value}") for value in (2, 5, -9)
+    ]
+    await client.ingest([*late, Event("acme", "calls", 4), Event("acme", "calls", 1, at(5, 20, 12, 30))])
+    await client.void("acme", "calls", id="e5")
+    await site.go_to(5, 20, 12, 1)
+    read, values = [], ValuesScan.values
+    monkeypatch.setattr(ValuesScan, "values", lambda self: read.append(values(self)) or read[-1])
+    monkeypatch.setattr(raw_reads, "_PAGE_EVENTS", 1)
+    await client.grant("acme", "api", 1_000, starts_at=at(5, 20, 12))
+    assert (await site.left(), await site.month(5)) == (989, (111, 400))
+    assert 5 <= sum(len(page.values) for page in read) < 10  # with those of the overage
+    overage = "tallymark.overage.api"
+    spans = (at(5, 1), at(5, 20, 12)), (at(5, 20, 12), at(6, 1))
+    assert [(await client.query("acme", overage, span)).total for span in spans] == [400, 0]

@@ -10,7 +10,7 @@
     awaited_lines     sealed corrections that wait for the end of their bill's line
     recounts          recounts cells up to the end of the log
     metrics           the metrics that a correction affects
-    ledger_recounts   recounts the ledger; `usage_rows` measures raw events for it
+    ledger_recounts   recounts the ledger; `usage_rows` measures raw events for it, and `event_costs` prices them
 
 `fold.corrections` holds the state, and `fold.correction_steps` defines the records.
 """

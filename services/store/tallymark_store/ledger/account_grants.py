@@ -94,7 +94,7 @@ class AccountGrants:
     def __init__(self, ledger: Ledger, account: int, place: int) -> None:
         self._ledger, self._account, self._place = ledger, account, place
         self._months = ledger.billings.months_of(account)
-        self._windows = GrantWindows(ledger.features[place], self._months)
+        self._windows = GrantWindows(ledger.features[place], self._months, terms_ns=ledger.terms_ns)
         self._beginning = ledger.versions.beginnings[place]
         self.sources = [*self._grants(), *self._plan_grants(), self._default()]
         self._by_offset = {source.offset: source for source in self.sources}

@@ -7,19 +7,17 @@ belongs to grants, and to a default allowance that is no plan's.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from msgspec.structs import replace
 
-from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.messages import FeatureLine, PlanLine
 from tallymark_store.ledger.account_grants import DEFAULT, Source, is_payable
+from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.replay import Use, uses_of
 from tallymark_store.ledger.state import Ledger
 
-_RESERVED_NS: Final = limits.RESERVED_SECONDS_MAX * 10**9  # for which a grant may be drawn on after its end
 _Figures = list[int]  # included, over, and the overage under a hard limit
 
 
@@ -82,9 +80,10 @@ class PlanUsage:
         for row in ledger.tables.chain(self._account, place):
             *_, starts_ns, expires_ns, _, _, _, _, _, every, _ = grants[row].item()
             is_grant = every != EVERY_DEFAULT and not every & EVERY_PLAN
-            if is_grant and starts_ns < month.end_ns and month.start_ns - _RESERVED_NS < expires_ns:
+            if is_grant and starts_ns < month.end_ns and month.start_ns < expires_ns:
                 return False
-        return True
+        settled = ledger.notes.of(self._account, place, Settled)
+        return not any(month.start_ns <= one.used_ns < month.end_ns for one in settled)
 
     def _is_base(self, line: PlanLine, place: int) -> bool:
         """Return whether a line's plan includes a feature, and takes the place of its default allowance."""

@@ -230,7 +230,8 @@ class _Replayer:
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
             if spans_change and row.cost and self._is_measurable(row):
-                self._unmeasured.append(Period(row.start_ns, row.last_ns + 1))
+                from_ns = row.start_ns if row.source == UNMEASURED else interval.end_ns
+                self._unmeasured.append(Period(from_ns, row.last_ns + 1))
                 kept.append(row._replace(end_ns=row.start_ns))  # later events go to other rows
             elif (
                 row.source not in sources.deleted
@@ -350,9 +351,13 @@ class _Replayer:
             new = _Month(new.end_ns, new.included, new.over, min(new.hard, new.over, limits.VALUE_MAX))
             if new != old:
                 included, over = map(int128.to_bytes, (new.included, new.over))
-                keeps = new.end_ns < sealed_ns and start_ns not in noted
+                keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._is_spanned(new.end_ns)
                 found.append(MonthUse(start_ns, new.end_ns, included, over, new.hard, keeps))
         return found
+
+    def _is_spanned(self, time_ns: int) -> bool:
+        """Return whether a stored row has usage from both sides of an instant. A month that ends there has no figures yet."""
+        return any(row.cost and row.start_ns < time_ns <= row.last_ns for row in self._stored)
 
 
 def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:

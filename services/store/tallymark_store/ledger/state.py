@@ -375,7 +375,9 @@ class Ledger:
                 partial(self.notes.carried, account, place),
                 kept or partial(self._inherited_by, account, place),
             )
-        return GrantWindows(self.features[place], self.billings.months_of(account), plans)
+        return GrantWindows(
+            self.features[place], self.billings.months_of(account), plans, terms_ns=self.terms_ns
+        )
 
     def _inherited_by(self, account: int, place: int, plan: PlanGrant) -> Inherited:
         return (

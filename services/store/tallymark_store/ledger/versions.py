@@ -167,6 +167,21 @@ class Versions:
         rates = self.rates.get(metric_uid, ())
         return next((rate for rate in reversed(rates) if rate.since_ns <= time_ns), Rate(ALWAYS_NS, -1))
 
+    def has_prices(self, metric_uid: int) -> bool:
+        """Return whether the rate of a metric's events has ever depended on their properties."""
+        return any(
+            draw.by is not None
+            for _, record in self._log
+            for uid, draw in zip(record.metrics, record.feature.draws, strict=False)
+            if uid == metric_uid
+        )
+
+    def bounds(self, metric_uid: int) -> tuple[list[int], list[int]]:
+        """Return the event times and the offsets between which `charge_of` treats a metric's events alike; ascending."""
+        return sorted(rate.since_ns for rate in self.rates.get(metric_uid, ())), [
+            offset for offset, _ in self._log
+        ]
+
     def allowances(self, place: int) -> list[tuple[int, FeatureRecord]]:
         """Return the versions of a feature that have changed its default allowance, each with the instant from which on it held."""
         return self._records[place]

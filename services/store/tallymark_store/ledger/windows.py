@@ -112,14 +112,21 @@ class GrantWindows:
         record: the feature.
         months: of the account. They move daily and monthly windows of a feature with books.
         plans: of the account, if it has ever subscribed.
+        terms_ns: as in `LogRules`; for the rollover.
 
     Attributes:
         default: the feature's allowance.
     """
 
     def __init__(
-        self, record: FeatureRecord, months: AccountMonths = NO_BILLINGS, plans: AccountPlans | None = None
+        self,
+        record: FeatureRecord,
+        months: AccountMonths = NO_BILLINGS,
+        plans: AccountPlans | None = None,
+        *,
+        terms_ns: int = 0,
     ) -> None:
+        self._terms_ns = terms_ns
         self._plans = plans
         self.default = DefaultAllowance.of(record)
         self._zone = record.zone
@@ -313,7 +320,9 @@ class GrantWindows:
             is_cut = self._periods_of(plan).is_cut_short(window.end_ns)
         else:
             is_cut = Calendar(self._months, self._zone).is_restart(window.end_ns)
-        return plan.carried_from(window, carried, used, is_whole_month=not is_cut)
+        return plan.carried_from(
+            window, carried, used, is_whole_month=not is_cut, is_by_expiry=window.start_ns >= self._terms_ns
+        )
 
     def skip_unused(
         self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 from tallymark_store.fold import Fold
 from tallymark_store.fold.correction_steps import Ints
@@ -13,7 +14,10 @@ from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import ROWS_MAX, TotalsScan
 from tallymark_store.queries.scan.record_source import RecordSource, rows_between
 from tallymark_store.queries.scan.scanned_metric import GroupKey
+from tallymark_store.queries.scan.value_pages import ValuesScan
 from tallymark_store.queries.stepped_reads import SteppedRead
+
+Page = TypeVar("Page", bound=EventsScan)
 
 _PAGE_EVENTS: Final = 100_000
 _PAGE_BYTES: Final = 64 * 1024 * 1024
@@ -46,7 +50,14 @@ class RawReads:
 
     def events(self, slot: int, window: Window) -> SteppedRead[EventsScan]:
         """Prepare the first page of a window's events."""
-        scan = EventsScan(
+        return self._page(EventsScan, slot, window)
+
+    def values(self, slot: int, window: Window, *, has_properties: bool) -> SteppedRead[ValuesScan]:
+        """Prepare the first page of a window's events, as columns."""
+        return self._page(partial(ValuesScan, has_properties=has_properties), slot, window)
+
+    def _page(self, make: Callable[..., Page], slot: int, window: Window) -> SteppedRead[Page]:
+        scan = make(
             self._source,
             account=window.account,
             metric=self._questions.metric(slot),

@@ -128,11 +128,15 @@ class PlanGrant(NamedTuple):
         amount: int = (included.amount if own is None else own) + total(carried)
         return min(amount, limits.VALUE_MAX)
 
-    def carried_from(self, window: Period, carried: Carried, used: int, *, is_whole_month: bool) -> Carried:
+    def carried_from(
+        self, window: Period, carried: Carried, used: int, *, is_whole_month: bool, is_by_expiry: bool
+    ) -> Carried:
         """Return what a window leaves to the next one, by the terms of its last instant."""
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
         rollover = self.step_at(window.end_ns - 1)[2].rollover
-        return after_month(carried, rollover, own=own, used=used, is_whole_month=is_whole_month)
+        return after_month(
+            carried, rollover, own=own, used=used, is_whole_month=is_whole_month, is_by_expiry=is_by_expiry
+        )
 
     def carried_through(self, first: Period, count: int, carried: Carried) -> Carried:
         """Return what some unused whole months of one step leave."""

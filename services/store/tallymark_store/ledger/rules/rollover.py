@@ -25,11 +25,23 @@ FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount 
 
 
 def after_month(
-    carried: Carried, rollover: Rollover | None, *, own: int, used: int, is_whole_month: bool
+    carried: Carried,
+    rollover: Rollover | None,
+    *,
+    own: int,
+    used: int,
+    is_whole_month: bool,
+    is_by_expiry: bool,
 ) -> Carried:
-    """Return what a month leaves to the next month. Usage under an UNLIMITED own amount leaves the carried amounts alone."""
+    """Return what a month leaves to the next month.
+
+    Usage under an UNLIMITED own amount leaves the carried amounts alone. Unless the month `is_by_expiry`, it is from before
+    rules 13, and its usage comes from the carried amounts first, even if the own amount expires before them.
+    """
     if own == UNLIMITED:
         own = used = 0
+    if not is_by_expiry:
+        own, carried, used = max(own - max(used - total(carried), 0), 0), _without_first(carried, used), 0
     left = surviving(carried, rollover, own=own, is_whole_month=is_whole_month)
     expired = total(carried) + own - total(left)
     return _without_first(left, max(used - expired, 0))

@@ -203,7 +203,12 @@ class EventsScan:
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
         is_below = described[:, EventParts.OFFSET] < self._end_offset  # a record may reach beyond the end
-        for fields in described[is_below & have_id(self._event_ids, data, described)].tolist():
+        is_full = self._take_described(data, described[is_below & have_id(self._event_ids, data, described)])
+        return is_full or not is_below.all()
+
+    def _take_described(self, data: ByteArray, described: IntArray) -> bool:
+        """Add events to the page; return True if one of them begins the next page."""
+        for fields in described.tolist():
             size = (
                 _EVENT_BYTES
                 + (fields[EventParts.PROPERTIES_END] - fields[EventParts.PROPERTIES_START])
@@ -215,7 +220,7 @@ class EventsScan:
                 return True
             self._bytes_left -= size
             self.events.append(event_at(data, fields, self._source.partition))
-        return not is_below.all()
+        return False
 
 
 def have_id(event_ids: Sequence[bytes], data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
