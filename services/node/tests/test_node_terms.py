@@ -21,6 +21,8 @@ from tallymark import (
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_store.fold import rules
+from tallymark_store.replication import fitness
 
 pytestmark = pytest.mark.ci
 
@@ -74,6 +76,9 @@ def business(tmp_path):
             port=0, data_dir=str(tmp_path), partition_count=1, test_clock=at(start).isoformat()
         )
         async with dev.running(settings) as node, AsyncClient(node.address) as client:
+            if not plans:  # the folder has them
+                yield Business(client)
+                return
             await client.metrics.create(
                 MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
             )
@@ -345,3 +350,34 @@ async def test_deals_are_dated_back_over_usage_and_a_closed_month(business):
         assert (await shop.entitlement("new", "api")).resets_at == at("04-28")
         assert [one.quantity for one in (await shop.bill("seats", "2031-04")).plans] == [8, 10]
         assert [one.quantity for one in (await shop.bill("seats", "2031-03")).plans] == [5]
+
+
+async def test_an_upgrade_keeps_the_running_month_and_brings_the_new_rules_after_it(business, monkeypatch):
+    plans = Plan("pro", {"api": soft(100)}), Plan("large", {"api": soft(900)})
+    with monkeypatch.context() as earlier:
+        earlier.setattr(fitness, "RULES_VERSION", rules.TERMS - 1)
+        async with business("03-01 09:00", *plans) as shop:
+            for account, end in (
+                ("in-remainder", "04-02 17:00"),
+                ("contract", "05-01 17:00"),
+                ("seats", "05-01 17:00"),
+            ):
+                await shop.subscribe(account, "pro", ends_at=at(end))
+                await shop.use(account, 100)
+            await shop.subscribe("tries", "pro")
+            await shop.move_to("04-01 09:00")
+            await shop.subscribe("tries", "large", trial_days=7)
+            await shop.subscribe("thirty", "pro", trial_days=30)
+            for account in ("in-remainder", "contract", "seats", "tries", "thirty"):
+                await shop.use(account, 60)
+    async with business("03-01 09:00") as shop:
+        await shop.change_subscription("seats", "pro", quantity=2)
+        await shop.use("in-remainder", 1, "03-05")  # makes a recount
+        assert await shop.left("in-remainder") == 40
+        await shop.move_to("04-10 00:00")
+        assert await shop.left("tries") == 40
+        await shop.move_to("05-01 08:00")
+        for account in ("contract", "seats", "thirty"):
+            assert (await shop.take(account, "calls", 50)).over == 10
+            await shop.use(account, 1, "04-20")
+            assert await shop.billed(account, "04", "05") == (100, 11)

@@ -28,7 +28,9 @@ def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
             if previous.continues and previous.plan == phase.plan:
                 paid = replace(previous, trial_ends_ns=0, continues=False)
             elif previous.continues:
-                found.append(Cancellation(call, announced_ns, phase.start_ns, previous.plan))
+                found.append(
+                    Cancellation(call, announced_ns, phase.start_ns, previous.plan, ends_contract=True)
+                )
                 paid = NO_PLAN if paid.plan == previous.plan else paid
             previous = paid
         due: Due = "term_end" if phase.start_ns == month_end_ns and not is_in_trial else phase.start_ns
@@ -40,7 +42,7 @@ def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
 
 def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str]) -> Iterator[Fact]:
     if not phase.plan:
-        yield Cancellation(*head)
+        yield Cancellation(*head, ends_contract=True)
         return
     is_same_plan, prorates = (
         previous.plan == phase.plan,

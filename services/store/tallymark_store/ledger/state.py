@@ -400,7 +400,9 @@ class Ledger:
 
     def plan_grants(self, account: int, place: int) -> dict[int, PlanGrant]:
         """Return by key the grants of a feature that follow from an account's subscriptions."""
-        return grants_of(self.subscriptions.of(account), self.subscriptions.plans, self.features[place].uid)
+        return grants_of(
+            self.subscriptions.of(account), self.subscriptions.plans, self.features[place].uid, self.terms_ns
+        )
 
     def month_of(self, account: int, place: int, time_ns: int) -> Period:
         """Return an account's month that has an instant, as the books of a feature have it."""
@@ -549,7 +551,9 @@ class Ledger:
         if self.caps is not None:
             self.caps.erase(accounts, offset)
         changes = [
-            change for account in accounts for change in self.subscriptions.endings(account, append_ns + 1)
+            change
+            for account in accounts
+            for change in self.subscriptions.endings(account, append_ns + 1, has_facts=self.terms_ns != NEVER)
         ]
         if changes:
             self.take_change(SubscriptionChanges(changes), offset, append_ns)

@@ -419,7 +419,7 @@ def _common_length(old: Timeline, new: Timeline) -> int:
 
 
 def _key_of(phase: Phase) -> tuple[object, ...]:
-    return phase.start_ns, settings_of(phase), phase.prorated, phase.is_contract_end
+    return phase.start_ns, settings_of(phase), phase.prorated, phase.ends_contract
 
 
 def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:

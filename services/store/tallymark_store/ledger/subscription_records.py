@@ -49,7 +49,8 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
         after = ledger.subscriptions.of(account)[group]
         for place in places:
             old, new = (
-                grants_of_group(group, one, plans, ledger.features[place].uid) for one in (before, after)
+                grants_of_group(group, one, plans, ledger.features[place].uid, ledger.terms_ns)
+                for one in (before, after)
             )
             if old != new:
                 _follow_plans(ledger, change, place, old, new, offset, append_ns)

@@ -10,7 +10,7 @@ import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_store.ledger.records import TimelineChange
-from tallymark_store.ledger.rules.facts import Fact
+from tallymark_store.ledger.rules.facts import Cancellation, Fact
 from tallymark_store.ledger.rules.phases import (
     EARLIER_FIELDS,
     Phase,
@@ -72,11 +72,12 @@ class Subscriptions:
             max((timeline[-1].number for timeline in self.of(account).values() if timeline), default=-1) + 1
         )
 
-    def endings(self, account: int, time_ns: int) -> list[TimelineChange]:
-        """Return the changes that end all subscriptions of an account at an instant."""
-        numbered = enumerate(self.of(account), self.next_number(account))
+    def endings(self, account: int, time_ns: int, *, has_facts: bool) -> list[TimelineChange]:
+        """Return the changes that end all subscriptions of an account at an instant, for good."""
+        facts: list[Fact] = [Cancellation(0, time_ns, time_ns, "")] if has_facts else []
         return [
-            TimelineChange(account, group, time_ns, [Phase(number, time_ns)]) for number, group in numbered
+            TimelineChange(account, group, time_ns, [Phase(number, time_ns, is_derived=has_facts)], facts)
+            for number, group in enumerate(self.of(account), self.next_number(account))
         ]
 
     def add_plan(self, record: PlanRecord, offset: int) -> None:

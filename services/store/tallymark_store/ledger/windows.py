@@ -200,7 +200,7 @@ class GrantWindows:
 
     def _follows_calendar(self, plan: PlanGrant) -> bool:
         """Return whether a plan grant resets only when the account does, as a subscription that has set the billing day."""
-        if not plan.has_own_windows:
+        if not any(cycle.anchor_ns for cycle in plan.cycles):
             return True
         billings, cycle = self._own_months.billings, plan.cycles[0]
         if len(billings) != 1 or len(plan.cycles) > 1 or self.every_of({"every": plan.every}) != "month":
@@ -289,6 +289,10 @@ class GrantWindows:
         rolls_over = plan.rolls_over
         while (end_ns := known.period.end_ns) <= now_ns:
             has_begun = known.period.start_ns < end_ns
+            # A row that rules 12 have written lacks the remainder that joins its window.
+            if has_begun and plan.fixed_term and (joined := self.plan_window(plan, end_ns)).start_ns < end_ns:
+                known = known._replace(period=Period(known.period.start_ns, joined.end_ns))
+                continue
             past = (
                 known._replace(amount=plan.amount_at(end_ns - 1, known.period.start_ns, carried))
                 if has_begun

@@ -237,6 +237,6 @@ def test_a_trial_of_rules_12_keeps_sharing_the_paid_grant():
     account.call("03-04", SubscriptionUpdate(1, "large", 2))
     account.call("03-05", SubscriptionCancel(1, "small"))
     assert account.shown()[2:] == ["03-04 large/1x2 trial", "03-09 small/1x1", "04-01"]
-    assert len(grants_of_group("", account.timeline, account.ledger.subscriptions.plans, 1)) == 1
+    assert len(grants_of_group("", account.timeline, account.ledger.subscriptions.plans, 1, at("03-03"))) == 1
     account.call("03-20", Subscribe(1, "large", trial_days=3))
     assert phase_at(account.timeline, at("03-21")).trial_starts_ns

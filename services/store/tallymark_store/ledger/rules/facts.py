@@ -90,6 +90,8 @@ class Cancellation(_Fact, frozen=True, tag=6):
 
     kind = "cancellation"
 
+    ends_contract: bool = False  # as in `Phase`, for a timeline of rules 12
+
 
 class ContractEnd(_Fact, frozen=True, tag=7):
     """The subscription has the end that was agreed with its start."""

@@ -49,6 +49,11 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return not self.plan and self.suspended is not None
 
     @property
+    def ends_contract(self) -> bool:
+        """Whether a contract ends with the phase's start. Rules 12 don't tell that from a cancellation or a trial's end."""
+        return self.is_contract_end or not (self.is_derived or self.plan)
+
+    @property
     def paid(self) -> Phase | None:
         """The paid subscription, which may be suspended."""
         if self.plan and not self.trial_starts_ns:

@@ -144,8 +144,8 @@ class PlanGrant(NamedTuple):
         return after_unused_months(carried, self.step_at(first.start_ns)[2].rollover, own=own, count=count)
 
 
-def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int) -> list[PlanGrant]:
-    """Return the grants of the feature with a uid that follow from one timeline."""
+def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, terms_ns: int) -> list[PlanGrant]:
+    """Return the grants of the feature with a uid that follow from one timeline. `terms_ns` as in `LogRules`."""
     found: list[PlanGrant] = []
     last: Included | None = None  # of the phase before
     suspended: PlanGrant | None = None
@@ -158,7 +158,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int) -> l
             found[-1] = _with_phase(found[-1], phase, included)
         else:
             if last is not None:
-                found[-1] = _ended_by(found[-1], phase)
+                found[-1] = _ended_by(found[-1], phase, terms_ns)
                 suspended = suspended if found[-1].is_trial else found[-1]
             if included is not None:
                 grant = _begun_by(group, phase, included, plans, found, follows_trial=follows_trial)
@@ -225,15 +225,18 @@ def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant
     return grant if is_same else grant._replace(cycles=cycles, fixed_term=trial)
 
 
-def _ended_by(grant: PlanGrant, phase: Phase) -> PlanGrant:
-    term = Period(grant.starts_ns, phase.start_ns) if phase.is_contract_end else grant.fixed_term
+def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
+    """Return a grant that ends with a phase's start. A remainder that began before `terms_ns` keeps its allowance."""
+    term = grant.fixed_term
+    if phase.ends_contract and terms_ns < phase.start_ns:
+        term = Period(max(grant.starts_ns, terms_ns), phase.start_ns)
     return grant._replace(expires_ns=phase.start_ns, fixed_term=term)
 
 
-def grants_of(timelines: Timelines, plans: Plans, uid: int) -> dict[int, PlanGrant]:
+def grants_of(timelines: Timelines, plans: Plans, uid: int, terms_ns: int) -> dict[int, PlanGrant]:
     """Return by key an account's plan grants of the feature with a uid."""
     return {
         grant.key: grant
         for group, timeline in timelines.items()
-        for grant in grants_of_group(group, timeline, plans, uid)
+        for grant in grants_of_group(group, timeline, plans, uid, terms_ns)
     }

@@ -212,6 +212,7 @@ class Derivation:
                     one.version = fact.version if fact.covers(one.plan, one.version) else one.version
             case Cancellation():
                 self._cancel(scheduled)
+                self._has_ended_contract = fact.ends_contract
             case ContractEnd():
                 self._trial, self._has_ended_contract = None, True
                 self._end_paid()
@@ -319,7 +320,10 @@ class Derivation:
 
     def _end_trial(self) -> None:
         trial, self._trial = self._trial, None
-        if trial is not None and trial.start is not None and trial.start.continues:
+        if trial is None or trial.start is None:
+            return
+        self._has_ended_contract |= trial.start.shares_allowance
+        if trial.start.continues:
             self._paid = replace(trial, trial_starts_ns=0)
             self._scheduled = [
                 one._replace(has_named_paid=_names(one.fact, trial)) for one in self._scheduled
