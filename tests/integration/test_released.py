@@ -3,6 +3,7 @@
 import datetime as dt
 import json
 import tarfile
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -14,11 +15,14 @@ from write_released import FIRST
 
 from tallymark import AsyncClient, Event
 from tallymark_node.main import cli
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 pytestmark = pytest.mark.ci
 
 FOLDER = Path(__file__).parent / "released"
 BY_PARTITION = {"months", "adjustments"}  # questions whose lists are in the order of partitions
+BILLED = {MetricKind.USAGE, MetricKind.OVERAGE}
+MONTHS = ("2026-09", "2026-10", "2026-11")
 
 
 NAMES = sorted(path.stem for path in FOLDER.glob("*.json"))
@@ -102,5 +106,78 @@ async def test_late_events_and_reverts_change_released_data_by_their_own_amounts
             assert (await state())[0] == 37
             await client.corrections.revert("jobs", "wrong")
             assert await state() == (1_237, 237)
+    finally:
+        await server.stop()
+
+
+async def net_adjustments(client: AsyncClient) -> dict[tuple, int]:
+    """Return the sums of all adjustments that aren't 0, by line and by plan line."""
+    sums: Counter[tuple] = Counter()
+    codes = [one.code for one in await client.metrics.list() if kind_of(one.code) in BILLED]
+    for code in (*codes, "tallymark.plans"):
+        for one in await client.adjustments.list(code, settled=True):
+            line = one.change.account_id, code, one.change.period.end_ns
+            sums[line] += one.change.difference
+            for plan in one.plans:
+                key = *line, plan.plan, plan.period.start_ns, plan.period.end_ns
+                sums[*key, "quantity"] += plan.quantity
+                sums[*key, "included"] += sum(part.included for part in plan.features)
+                sums[*key, "over"] += sum(part.over for part in plan.features)
+    return {key: total for key, total in sums.items() if total}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["d7f39b5", "format-12"])
+async def test_a_late_event_and_its_void_leave_no_net_adjustment(name: str, tmp_path: Path) -> None:
+    """Some of the bills were closed by the release, and the others are closed here."""
+    server = await started(name, tmp_path)
+    try:
+        async with AsyncClient([server.address]) as client:
+            for month in MONTHS:
+                await client.close_bills(month)
+            bills = [bill for month in MONTHS async for bill in client.bills(month)]
+            before = await net_adjustments(client)
+            codes = {one.code for one in await client.metrics.list()}
+            late = [
+                Event(account, metric, 2_000, FIRST + dt.timedelta(days=days), id=f"late-{days}")
+                for account, metric in ((9, "jobs"), (12, "tokens"))
+                for days in (1, 25)
+                if metric in codes
+            ]
+            assert (await client.ingest(late)).ok
+            assert await net_adjustments(client) != before
+            for event in late:
+                await client.void(event.account_id, event.metric_code, id=event.id)
+            assert await net_adjustments(client) == before
+            assert [bill.plans for month in MONTHS async for bill in client.bills(month)] == [
+                bill.plans for bill in bills
+            ]
+    finally:
+        await server.stop()
+
+
+@pytest.mark.long
+async def test_a_bill_that_a_release_has_closed_keeps_its_plan_lines(tmp_path: Path) -> None:
+    server = await started("format-12", tmp_path)
+    try:
+        async with AsyncClient([server.address]) as client:
+            closed = await client.bill(12, "2026-11")
+            assert (closed.state, [(one.quantity, one.features) for one in closed.plans]) == (
+                "closed",
+                [(2, [])],
+            )
+            for quantity in (3, 4):
+                await client.change_subscription(12, "pro", quantity=quantity, when=closed.period.start)
+                assert await client.bill(12, "2026-11") == closed
+        await server.stop()
+        await server.start()
+        async with AsyncClient([server.address]) as client:
+            assert await client.bill(12, "2026-11") == closed
+            (adjustment,) = await client.adjustments.list("tallymark.plans", account=12)
+            assert [(one.quantity, one.period) for one in adjustment.plans] == [
+                (-2, closed.period),
+                (4, closed.period),
+            ]
+        await server.check_digests(PARTITIONS)
     finally:
         await server.stop()

@@ -16,6 +16,7 @@ from tallymark_protocol.messages import FeatureLine, PlanLine
 from tallymark_store.ledger.account_grants import DEFAULT, Source, is_payable
 from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.replay import Use, uses_of
+from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
 from tallymark_store.ledger.state import Ledger
 
 _Figures = list[int]  # included, over, and the overage under a hard limit
@@ -117,7 +118,8 @@ class PlanUsage:
         """Return the number of the line that has a source's allowance at an instant; -1: the remainder has it."""
         if source.plan is not None:
             time_ns = min(time_ns, source.plan.expires_ns - 1)  # a reservation outlasts its grant
-            code = source.plan.step_at(time_ns)[1].plan
+            timeline = self._ledger.subscriptions.of(self._account)[source.plan.group]
+            code = (phase_at(timeline, time_ns) or NO_PLAN).plan
         elif source.offset == DEFAULT and (
             default := self._ledger.versions.allowance_at(place, time_ns).plan
         ):
