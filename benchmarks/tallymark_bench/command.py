@@ -271,8 +271,7 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
 @click.option(
     "--accounts",
     type=click.IntRange(1_000),
-    default=1_000_000,
-    help="For --soak and --archive: the number of accounts.  [default: 1000000]",
+    help="The number of accounts; the rows about bills use a tenth of them.  [default: 1000000]",
 )
 @click.option(
     "--memory-bytes",
@@ -310,7 +309,7 @@ def main(
     rate: str,
     archive_events: int | None,
     move_to: int | None,
-    accounts: int,
+    accounts: int | None,
     memory_bytes: int,
     every: float,
     settings: tuple[str, ...],
@@ -324,6 +323,10 @@ def main(
         raise click.UsageError("--set is for --soak, --archive and --failover")
     if move_to is not None and archive_events is None:
         raise click.UsageError("--move-to is for --archive")
+    options = _QUICK if quick else Options()
+    if accounts is not None:
+        options = msgspec.structs.replace(options, accounts=accounts)
+    accounts = accounts or Options().accounts
     if minutes is not None:
         plan = soak.Plan(
             minutes=minutes,
@@ -349,7 +352,6 @@ def main(
     if is_peers:
         _peers(seconds or (2.5 if quick else 10.0), as_json=as_json)
         return
-    options = _QUICK if quick else Options()
     if seconds is not None:
         options = msgspec.structs.replace(options, seconds=seconds)
     offered = COMPARED if cluster else (*SCENARIOS, "kernels")

@@ -25,6 +25,7 @@ from tallymark import (
 from tallymark_bench import (
     accounts_and_keys,
     amounts,
+    anchors,
     billing,
     caps,
     file_loads,
@@ -382,6 +383,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "voids": voiding.voids,
     "corrections": voiding.corrections,
     "bills": billing.bills,
+    "anchors": anchors.anchors,
     "amounts": amounts.amounts,
     "scaling": scaling.scaling,
     "queries": queries,

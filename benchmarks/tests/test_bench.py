@@ -241,6 +241,7 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
         "voids",
         "corrections",
         "bills",
+        "anchors",
         "amounts",
         "scaling",
     ],

@@ -921,12 +921,22 @@ class ScanValue:
     IS_ALLOWED: int
     WORDS: int
 
+class ScanSpan:
+    ACCOUNT: int
+    START: int
+    END: int
+    END_OFFSET: int
+    BUCKET: int
+    WORDS: int
+
 class Scan:
     REQUEST: int
     STARTS: int
     ENDS: int
     BUCKETS: int
     INTERVAL_COUNT: int
+    SPANS: int
+    SPAN_COUNT: int
     DIMENSIONS: int
     DIMENSION_COUNT: int
     KEYS: int

@@ -56,15 +56,14 @@ static int64_t add_archived(
     const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t *memo, int64_t *interval) {
     const tm_scan_request *request = scan->request;
     int64_t account = number_at(events->account, i), offset = events->offsets[i], time = events->times[i];
-    int64_t bucket = find_bucket(scan, time, *interval);
+    int64_t bucket = find_bucket(scan, (uint64_t)account, time, offset, interval);
     if (bucket < 0 || is_skipped(scan, offset)) return SCAN_DONE;
-    *interval = bucket;
     int64_t group = scan->dimension_count > 0 ? group_of(scan, events, i, offset, memo) : 0;
     if (group == GROUPS_FULL) return SCAN_NEEDS_GROUPS;
     if (group == VALUES_FULL) return SCAN_NEEDS_VALUES;
     if (group == GROUP_REFUSED) return SCAN_DONE;
     if (needs_uniques(scan)) return SCAN_NEEDS_UNIQUES;
-    tm_scan_row *row = find_scan_row(scan, scan->buckets[bucket], request->keep_accounts ? account : 0, group);
+    tm_scan_row *row = find_scan_row(scan, bucket, request->keep_accounts ? account : 0, group);
     if (!row) return SCAN_NEEDS_ROWS;
     time = time_in_rows(scan, time, offset, number_at(events->append_ns, i));
     if (request->aggregation != SCAN_UNIQUES) {

@@ -47,9 +47,10 @@ static inline bool is_counted(
 static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_columns *columns, const tm_record *record,
     int64_t i, int64_t *memo, int64_t *interval) {
     int64_t time = time_of(data, columns, i, record->append_ns);
-    int64_t bucket = find_bucket(scan, time, *interval);
-    if (bucket < 0 || is_skipped(scan, record->base_offset + i)) return SCAN_DONE;
-    *interval = bucket;
+    int64_t offset = record->base_offset + i;
+    uint64_t account = account_of(data, columns, i);
+    int64_t bucket = find_bucket(scan, account, time, offset, interval);
+    if (bucket < 0 || is_skipped(scan, offset)) return SCAN_DONE;
     int64_t group = 0;
     if (scan->dimension_count > 0) {
         int64_t properties = properties_of(data, columns, i);
@@ -63,10 +64,9 @@ static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_colu
         if (group == GROUP_REFUSED) return SCAN_DONE;
     }
     if (needs_uniques(scan)) return SCAN_NEEDS_UNIQUES;
-    int64_t owner = scan->request->keep_accounts ? (int64_t)account_of(data, columns, i) : 0;
-    tm_scan_row *row = find_scan_row(scan, scan->buckets[bucket], owner, group);
+    int64_t owner = scan->request->keep_accounts ? (int64_t)account : 0;
+    tm_scan_row *row = find_scan_row(scan, bucket, owner, group);
     if (!row) return SCAN_NEEDS_ROWS;
-    int64_t offset = record->base_offset + i;
     time = time_in_rows(scan, time, record->base_offset, record->append_ns);
     if (scan->request->aggregation != SCAN_UNIQUES) {
         add_to_row(scan, row, value_of(data, columns, i), time, offset);

@@ -18,7 +18,7 @@ static inline event_order scan_order(const tm_scan *scan) {
 }
 
 /* Return which of the scan's intervals, sorted and disjoint, holds an instant; -1 if none does. `last` is tried first. */
-static inline int64_t find_bucket(const tm_scan *scan, int64_t time, int64_t last) {
+static inline int64_t interval_with(const tm_scan *scan, int64_t time, int64_t last) {
     if (last < scan->interval_count && scan->starts[last] <= time && time < scan->ends[last]) return last;
     int64_t low = 0, high = scan->interval_count;
     while (low < high) {
@@ -29,6 +29,33 @@ static inline int64_t find_bucket(const tm_scan *scan, int64_t time, int64_t las
             high = middle;
     }
     return low < scan->interval_count && scan->starts[low] <= time ? low : -1;
+}
+
+/* Return the bucket of the span that holds an event; -1 if none does. */
+static inline int64_t bucket_in_spans(const tm_scan *scan, uint64_t account, int64_t time, int64_t offset) {
+    const tm_scan_span *spans = scan->spans;
+    int64_t low = 0, high = scan->span_count - 1;
+    if (account < spans[low].account || account > spans[high].account) return -1;
+    while (low < high) {
+        int64_t middle = (low + high) >> 1;
+        if (spans[middle].account < account || (spans[middle].account == account && spans[middle].end <= time))
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    const tm_scan_span *found = &spans[low];
+    bool holds = found->account == account && found->start <= time && time < found->end;
+    return holds && offset < found->end_offset ? found->bucket : -1;
+}
+
+/* Return the bucket that an event counts for, or -1. `interval` is tried first, and becomes the event's. */
+static inline int64_t find_bucket(
+    const tm_scan *scan, uint64_t account, int64_t time, int64_t offset, int64_t *interval) {
+    if (scan->span_count > 0) return bucket_in_spans(scan, account, time, offset);
+    int64_t found = interval_with(scan, time, *interval);
+    if (found < 0) return -1;
+    *interval = found;
+    return scan->buckets[found];
 }
 
 /* Whether a correction has taken out the event at an offset. */

@@ -1565,6 +1565,15 @@ typedef struct {
     int64_t is_allowed;
 } tm_scan_value;
 
+/* Event times in which one account's events count for a bucket. */
+typedef struct {
+    uint64_t account;
+    int64_t start;
+    int64_t end;
+    int64_t end_offset; /* events from this offset on don't count */
+    int64_t bucket;
+} tm_scan_span;
+
 /* What a scan looks for, and what it has found. All indexes are powers of two, with -1 in free places. */
 typedef struct {
     const tm_scan_request *request;
@@ -1572,6 +1581,8 @@ typedef struct {
     const int64_t *ends;
     const int64_t *buckets;
     int64_t interval_count;
+    const tm_scan_span *spans; /* by account and time, disjoint; if there are any, they replace the intervals */
+    int64_t span_count;
     const tm_scan_dimension *dimensions;
     int64_t dimension_count;
     const uint8_t *keys;

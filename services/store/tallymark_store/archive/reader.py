@@ -71,18 +71,22 @@ class FileIndex(NamedTuple):
         ends: IntArray,
         first: int,
         last: int,
+        last_account: int | None = None,
     ) -> list[int]:
         """Return the row groups that may hold wanted rows, of a file that the manifest has chosen; see `ArchiveView.rows`."""
+        low, high = account or 0, (account if last_account is None else last_account) or 0
         if len(self.rows) == 1:  # the group has the file's times
             has_metric = uid is None or self.uid_low.item() <= uid <= self.uid_high.item()
-            has_account = account is None or self.account_low.item() <= account <= self.account_high.item()
+            has_account = account is None or (
+                self.account_low.item() <= high and low <= self.account_high.item()
+            )
             has_offsets = self.offset_low.item() < last and self.offset_high.item() >= first
             return [0] if has_metric and has_account and has_offsets else []
         wanted = (self.offset_low < last) & (self.offset_high >= first)
         if uid is not None:
             wanted &= (self.uid_low <= np.uint64(uid)) & (self.uid_high >= np.uint64(uid))
         if account is not None:
-            wanted &= (self.account_low <= np.uint64(account)) & (self.account_high >= np.uint64(account))
+            wanted &= (self.account_low <= np.uint64(high)) & (self.account_high >= np.uint64(low))
         wanted &= are_timed_in(self.time_low, self.time_high, starts, ends)
         groups: list[int] = np.flatnonzero(wanted).tolist()
         return groups
@@ -430,9 +434,10 @@ class ArchiveView:
         has_numbers: bool,
         has_sets: bool,
         appends_from: int,
+        last_account: int | None = None,
     ) -> RowsCursor:
         """See `Archived.rows`."""
-        wanted = Wanted(uid, account, starts, ends, first, last)
+        wanted = Wanted(uid, account, starts, ends, first, last, last_account)
         names = []
         if has_numbers:
             names.append("value")
@@ -472,6 +477,7 @@ class Wanted(NamedTuple):
     ends: IntArray
     first: int
     last: int
+    last_account: int | None = None  # the accounts from `account` up to this one are wanted
 
 
 class OpenedFiles:

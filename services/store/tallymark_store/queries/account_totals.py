@@ -22,7 +22,8 @@ from tallymark_store.queries.questions import Question, Questions, filters_of_pa
 from tallymark_store.queries.scan import bucket_plan as p
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.record_source import RecordSource
-from tallymark_store.queries.stepped_reads import AccountSums, SteppedRead, TotalsByGroup
+from tallymark_store.queries.shared_scans import SharedScans
+from tallymark_store.queries.stepped_reads import AccountSums, RowsScan, SteppedRead, TotalsByGroup
 
 IntArray = npt.NDArray[np.int64]
 
@@ -35,7 +36,15 @@ _SERIES_DAYS_MAX: Final = 2  # days in each of these buckets
 class AccountTotals:
     """Runs queries for one account. The arguments are those of `answers.Reads`, plus its `Questions`."""
 
-    def __init__(self, questions: Questions, fold: Fold, source: RecordSource, uniques_max: int) -> None:
+    def __init__(
+        self,
+        questions: Questions,
+        fold: Fold,
+        source: RecordSource,
+        uniques_max: int,
+        shared: SharedScans | None = None,
+    ) -> None:
+        self._shared = shared
         self._questions = questions
         self._fold = fold
         self._source = source
@@ -189,7 +198,9 @@ class AccountTotals:
                     cells.add(bucket, (), stats)
         return plan
 
-    def _scan(self, question: Question, account: int, intervals: list[p.Interval]) -> TotalsScan:
+    def _scan(self, question: Question, account: int, intervals: list[p.Interval]) -> RowsScan:
+        if self._shared is not None and (part := self._shared.part(question, account, intervals)) is not None:
+            return part
         return TotalsScan(
             self._source,
             question.metric,

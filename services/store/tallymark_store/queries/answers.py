@@ -73,6 +73,7 @@ from tallymark_store.queries.scan.latest_events import LatestScan
 from tallymark_store.queries.scan.raw_totals import UNIQUES_MAX
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.refused_events import RefusedScan
+from tallymark_store.queries.shared_scans import SharedScans
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 IntArray = npt.NDArray[np.int64]
@@ -101,6 +102,7 @@ class Reads:
         source: the log that was folded.
         uniques_max: members of sets that a scan may hold.
         archive: returns the archive of that log as it is now, if there is one.
+        shared: collects the scans of queries for single accounts; see `sharing`.
 
     Attributes:
         raw: reads for corrections.
@@ -113,6 +115,7 @@ class Reads:
         *,
         uniques_max: int = UNIQUES_MAX,
         archive: Callable[[], Archived | None] = lambda: None,
+        shared: SharedScans | None = None,
     ) -> None:
         self._fold = fold
         self._source = source
@@ -120,8 +123,15 @@ class Reads:
         self._archive = archive
         self._questions = Questions(fold, source, archive)
         self.raw = RawReads(self._questions, fold, source, archive)
-        self._accounts = AccountTotals(self._questions, fold, source, uniques_max)
+        self._accounts = AccountTotals(self._questions, fold, source, uniques_max, shared)
         self._amounts = HeldAmounts(self._questions, fold, self._accounts)
+
+    def sharing(self) -> tuple[Reads, SharedScans]:
+        """Return reads whose queries for single accounts share their scans, and those scans."""
+        shared = SharedScans(self._fold, self._source, self._archive, self._uniques_max)
+        return Reads(
+            self._fold, self._source, uniques_max=self._uniques_max, archive=self._archive, shared=shared
+        ), shared
 
     # ------------------------------------------------------------ totals
 

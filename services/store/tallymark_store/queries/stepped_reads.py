@@ -21,8 +21,8 @@ from tallymark_store.fold.cell_stats import ChangeStats, stats_of
 from tallymark_store.fold.event_order import is_later
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.row_order import in_order
-from tallymark_store.queries.scan.raw_totals import RUN_EVENTS, TotalsScan, too_many_rows
-from tallymark_store.queries.scan.scanned_metric import GroupKey
+from tallymark_store.queries.scan.raw_totals import RUN_EVENTS, IntArray, too_many_rows
+from tallymark_store.queries.scan.scanned_metric import DimensionTables, GroupKey
 
 STEP_EVENTS: Final = 250_000  # a step of this size stays far below 50 ms
 
@@ -132,6 +132,20 @@ class Scan(Protocol):
         ...
 
 
+class RowsScan(Scan, Protocol):
+    """A scan that adds events up, as `TotalsScan` does."""
+
+    @property
+    def rows(self) -> IntArray:
+        """The rows so far (`layouts.ScanRow`)."""
+        ...
+
+    @property
+    def tables(self) -> DimensionTables:
+        """The tables of groups that rows refer to."""
+        ...
+
+
 class SteppedRead(Generic[Answer_co]):
     """A query whose work is done in steps: call `step` until it returns True, then `result`; `run` does both.
 
@@ -200,7 +214,7 @@ class AccountSums:
         self,
         aggregation: Aggregation,
         cells: TotalsByGroup,
-        scan: TotalsScan | None = None,
+        scan: RowsScan | None = None,
         alert_flags: Mapping[int, int] | None = None,
         *,
         is_single: bool = False,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+import copy
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -24,7 +25,7 @@ from tallymark_protocol.periods.bill_periods import (
 )
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, PeriodKind
-from tallymark_protocol.periods.zones import UTC, ZoneTable
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.partition.partition import Partition
@@ -53,17 +54,44 @@ class Slot(NamedTuple):
     is_sealed: bool
     # The cells that have the total: each with its slot, its start, and whether it is subtracted. None: the total takes a query.
     cells: list[tuple[int, int, bool]] | None = None
+    has_edges: bool = False  # whether a query reads raw events: it cuts a day of the metric, or counts a set
 
 
-class Layout(NamedTuple):
-    """A bill without its figures."""
+class Layout:
+    """A bill without its figures. Its lines are worked out on first use: a closed bill needs none.
 
-    bill: BillPeriod
-    has_ended: bool
-    usage: list[Slot]
-    features: list[Slot]
-    has_adjustments: bool = True  # False: the lines are only some of a metric's, and not its last one
-    is_before_signup: bool = False  # whether the account's first billing month follows under the same name
+    Attributes:
+        has_adjustments: False: the lines are only some of a metric's, and not its last one.
+        is_before_signup: whether the account's first billing month follows under the same name.
+    """
+
+    def __init__(
+        self,
+        bill: BillPeriod,
+        slots: Callable[[], list[Slot]],
+        *,
+        has_ended: bool,
+        has_adjustments: bool = True,
+    ) -> None:
+        self.bill = bill
+        self.has_ended = has_ended
+        self.has_adjustments = has_adjustments
+        self.is_before_signup = False
+        self._make_slots = slots
+
+    @cached_property
+    def _slots(self) -> list[Slot]:
+        return self._make_slots()
+
+    @cached_property
+    def usage(self) -> list[Slot]:
+        """The lines of metrics."""
+        return [slot for slot in self._slots if not slot.subject.source.is_feature]
+
+    @cached_property
+    def features(self) -> list[Slot]:
+        """The lines of features."""
+        return [slot for slot in self._slots if slot.subject.source.is_feature]
 
 
 def subjects_of(store: Store, partition: Partition) -> list[Subject]:
@@ -165,7 +193,8 @@ class Layouts:
         sealing_ns: the time by which periods are sealed.
 
     Attributes:
-        common: the layouts of accounts without a billing day. In a long period, they lack their lines: see `filled`.
+        common: the layouts of accounts without a billing day.
+        is_long: whether the period has more months than a question for all accounts may.
     """
 
     def __init__(
@@ -193,8 +222,8 @@ class Layouts:
                 self._line = subject
         self._floor_ns = resolve(self._spec, now_ns, PeriodType.CALENDAR, 1, UTC).start_ns - _FORGOTTEN_NS
         self._known: dict[object, list[Layout]] = {}
-        self._is_long = len(NO_BILLINGS.named(self._spec, now_ns, UTC)) > _MONTHS_MAX
-        if self._is_long and self._line is None and read.accounts is None:
+        self.is_long = len(NO_BILLINGS.named(self._spec, now_ns, UTC)) > _MONTHS_MAX
+        if self.is_long and self._line is None and read.accounts is None:
             raise _too_long()
         self.common = self._layouts(NO_BILLINGS)
 
@@ -217,21 +246,17 @@ class Layouts:
             found = [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
         else:
             found = [
-                _layout(
-                    bill, self._has_ended(months, bill), [] if self._is_long else self._slots(months, bill)
-                )
+                Layout(bill, partial(self._slots, months, bill), has_ended=self._has_ended(months, bill))
                 for bill in bill_periods(months, self._spec, self._now_ns)
             ]
-        for at, (one, following) in enumerate(pairwise(found)):
-            if following.bill.is_own and not one.bill.is_own and one.bill.month == following.bill.month:
-                found[at] = one._replace(is_before_signup=True)
+        for one, following in pairwise(found):
+            is_first = following.bill.is_own and not one.bill.is_own
+            one.is_before_signup = is_first and one.bill.month == following.bill.month
         return found
 
-    def filled(self, months: AccountMonths, layout: Layout) -> Layout:
-        """Return a layout with its lines. The lines of a long period are made for one bill at a time."""
-        if not self._is_long or self._line is not None:
-            return layout
-        return _layout(layout.bill, layout.has_ended, self._slots(months, layout.bill))
+    def filled(self, layout: Layout) -> Layout:
+        """Return a layout whose lines may be read. Those of a long period are kept for one bill at a time."""
+        return copy.copy(layout) if self.is_long else layout
 
     def _slots(self, months: AccountMonths, bill: BillPeriod) -> list[Slot]:
         return [
@@ -266,7 +291,7 @@ class Layouts:
         base = base_of(schema, subject.zone)
         if not months.billings or (base is None and spec.kind in OWN_KINDS):
             return [resolve(spec, self._now_ns, schema.period_type, schema.billing_cycle_day, subject.zone)]
-        if self._is_long:
+        if self.is_long:
             raise _too_long()
         return months.named(spec, self._now_ns, subject.zone, base)
 
@@ -277,16 +302,29 @@ class Layouts:
         for shift_ns in (0, -MARGIN_NS, MARGIN_NS) if is_billed else ():
             bill = bill_at(months, period.end_ns - 1 + shift_ns)
             if period in (ranges := line_ranges(months, bill, subject.base, subject.zone)):
-                layout = _layout(bill, self._has_ended(months, bill), slots)
-                return layout._replace(has_adjustments=period == ranges[-1])
+                has_ended = self._has_ended(months, bill)
+                return Layout(bill, slots.copy, has_ended=has_ended, has_adjustments=period == ranges[-1])
         bill = BillPeriod(-1, period.start_ns, period.end_ns, is_own=False, is_bounded=True)
-        return _layout(bill, period.end_ns <= self._now_ns, slots)._replace(has_adjustments=False)
+        return Layout(bill, slots.copy, has_ended=period.end_ns <= self._now_ns, has_adjustments=False)
 
     def _slot(self, months: AccountMonths, subject: Subject, period: Period) -> Slot:
         if subject.source.is_feature:
             return Slot(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
         is_sealed = period.end_ns <= months.open_since(subject.record.schema, subject.zone, self._sealing_ns)
-        return Slot(subject, period.start_ns, period.end_ns, is_sealed, self._cells(months, subject, period))
+        cells, has_edges = self._cells(months, subject, period), self._has_edges(months, subject, period)
+        return Slot(subject, period.start_ns, period.end_ns, is_sealed, cells, has_edges)
+
+    def _has_edges(self, months: AccountMonths, subject: Subject, period: Period) -> bool:
+        if (
+            not months.billings
+            or subject.number < 0
+            or not 0 <= period.start_ns < period.end_ns < TIME_END_NS
+        ):
+            return False
+        return subject.record.schema.aggregation.counts_distinct or any(
+            self._fold.schemas.day_of(subject.number, one)[0] != one
+            for one in (period.end_ns, period.start_ns)
+        )
 
     def _cells(
         self, months: AccountMonths, subject: Subject, period: Period
@@ -311,11 +349,6 @@ class Layouts:
         if all(schemas.period_of(slot, start_ns) == (start_ns, end_ns) for slot, _ in slots):
             return [(slot, start_ns, subtracts) for slot, subtracts in slots]
         return None
-
-
-def _layout(bill: BillPeriod, has_ended: bool, slots: list[Slot]) -> Layout:
-    features = [slot for slot in slots if slot.subject.source.is_feature]
-    return Layout(bill, has_ended, [slot for slot in slots if not slot.subject.source.is_feature], features)
 
 
 def _too_long() -> InvalidRequestError:

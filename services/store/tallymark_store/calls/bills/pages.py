@@ -113,6 +113,9 @@ class BillsPage:
         self._accounts, has_more = (
             (sorted(set(read.accounts)), False) if read.accounts is not None else await self._next_accounts()
         )
+        if fold.billings.count and len(self._accounts) > 1 and not self._layouts.is_long:
+            count = await self._usage.prepare(self._accounts, self._usage_slots)
+            self._accounts, has_more = self._accounts[:count], has_more or count < len(self._accounts)
         bills: list[BillInfo] = []
         adjustments: list[AdjustmentLine] = []
         unanswered, done, until_s = [], 0, loop.time() + _PAGE_S
@@ -234,7 +237,7 @@ class BillsPage:
         for outline in layouts:
             if len(layouts) > _BILLS_A_TURN:
                 await self._turns.step()
-            layout = self._layouts.filled(months, outline)
+            layout = self._layouts.filled(outline)
             bill = await self._bill(
                 account,
                 layout,
@@ -292,6 +295,17 @@ class BillsPage:
         return msgspec.structs.replace(
             bill, plans=shown, present=present, keeps_plans=bill.keeps_plans or view is View.CLOSING
         )
+
+    def _usage_slots(self, account: int) -> list[Slot]:
+        """Return the usage lines that `_bill` will read for an account."""
+        view, found = self._read.view, list[Slot]()
+        for layout in self._layouts.of(self._fold.billings.months_of(account)):
+            is_closed = (
+                layout.bill.is_own and view is not View.SHARE and self._closed.is_closed(account, layout.bill)
+            )
+            if is_closed == (view is View.REVIEW) and (layout.has_ended or view is not View.CLOSING):
+                found += layout.usage
+        return found
 
     def _all_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
         known = {(line.uid, line.start_ns): line for line in lines}
@@ -434,7 +448,7 @@ class BillsPage:
         """Return an account's lines as its bill has them, and as they would be if no grace time had closed them."""
         ledger = self._partition.judged.ledger
         shown, present = [], []
-        for subject, start_ns, end_ns, is_sealed, _ in slots:
+        for subject, start_ns, end_ns, is_sealed, *_ in slots:
             tables, place = ledger.tables if subject.number >= 0 else None, subject.number
             first = -1 if tables is None else core.first_grant(tables.native, account, place)
             row = -1 if tables is None or first < 0 else core.find_month(tables.native, first, start_ns)

@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import BillsRead, Row, Stats, StoreTotals, UsageLine, View
+from tallymark_protocol.messages import BillsRead, Row, Stats, StoreTotals, TotalsResult, UsageLine, View
 from tallymark_protocol.totals.bill_lines import GROUPS_MAX, keys_for, total_of_groups
 from tallymark_store.calls.bills.layouts import Slot
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.account_totals import period_cell_stats
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.counted_parts import CountedTotals
-from tallymark_store.queries.stepped_reads import empty_stats
+from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # after which a page takes no further account
+_ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
+_PREPARE_S: Final = 1.0  # after which no further account is prepared
 
 
 class UsageLines:
@@ -35,6 +40,8 @@ class UsageLines:
         self._ordered = None if rules.ordered_from == NEVER else (rules.ordered_from, rules.ordered_since)
         # By the id of a slot that was listed: the lines of accounts; None for an account that has to be read by itself.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
+        # The queries of `prepare`, by account, the id of the slot, and whether they have groups.
+        self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
 
     def _keys(self, slot: Slot) -> list[str]:
         return keys_for(slot.subject.source, None if self._read.view else self._read.asked.group_by)
@@ -90,6 +97,43 @@ class UsageLines:
             after, count = rows[-1].account_id, count + len(rows)
         return found, True
 
+    # ------------------------------------------------------------ many accounts with billing days
+
+    async def prepare(self, accounts: Sequence[int], slots_of: Callable[[int], Sequence[Slot]]) -> int:
+        """Read the raw events that some accounts' lines need, in one scan for each metric.
+
+        Returns for how many of the accounts: at least one. Where a scan fails, `queried` reads each line.
+        """
+        partition, loop = self._partition, asyncio.get_running_loop()
+        reads, shared = self._reads.of(partition).sharing()
+        count, size, until_s = 0, 0, loop.time() + _PREPARE_S
+        for count, account in enumerate(accounts, 1):
+            for slot in self.at_once([one for one in slots_of(account) if one.has_edges], account):
+                if isinstance(slot, Slot):
+                    size += self._plan(reads, slot, account)
+            if not count % _ACCOUNTS_A_TURN:
+                await asyncio.sleep(0)
+                if partition.fold is not self._fold:
+                    return count
+            if size > ROWS_MAX or (self._prepared and loop.time() > until_s) or not shared.is_current:
+                break
+        with contextlib.suppress(
+            InvalidRequestError
+        ):  # too many groups, or raw events that were just dropped
+            await self._reads.run(partition, shared.read)
+        return count
+
+    def _plan(self, reads: Reads, slot: Slot, account: int) -> int:
+        """Prepare the queries that `queried` makes. Return how many rows they have so far."""
+        keys, size = self._keys(slot), 0
+        is_set = slot.subject.record.schema.aggregation.counts_distinct
+        for own in [keys, []] if keys and is_set else [keys]:
+            with contextlib.suppress(InvalidRequestError):
+                read = reads.plan_totals(self._call(slot, account, own), self._reads.now_ns(self._partition))
+                self._prepared[account, id(slot), bool(own)] = read
+                size += read.size
+        return size
+
     # ------------------------------------------------------------ one account
 
     def at_once(self, slots: Sequence[Slot], account: int) -> list[UsageLine | Slot]:
@@ -139,15 +183,20 @@ class UsageLines:
             self._line(slot, await self._rows(slot, account, []), []), groups=groups
         )
 
-    async def _rows(self, slot: Slot, account: int, keys: list[str]) -> list[Row]:
-        call = StoreTotals(
+    def _call(self, slot: Slot, account: int, keys: list[str]) -> StoreTotals:
+        return StoreTotals(
             self._partition.partition,
             slot.subject.record.schema.code,
             account,
             [(slot.start_ns, slot.end_ns)],
             group_by=keys,
         )
-        reads, partition = self._reads, self._partition
+
+    async def _rows(self, slot: Slot, account: int, keys: list[str]) -> list[Row]:
+        prepared = self._prepared.pop((account, id(slot), bool(keys)), None)
+        if prepared is not None and prepared.done:
+            return (await self._reads.run(self._partition, lambda: prepared)).rows
+        reads, partition, call = self._reads, self._partition, self._call(slot, account, keys)
         found = await reads.run(
             partition, lambda: reads.of(partition).plan_totals(call, reads.now_ns(partition))
         )

@@ -175,11 +175,13 @@ class Archived(Protocol):
         has_numbers: bool,
         has_sets: bool,
         appends_from: int,
+        last_account: int | None = None,
     ) -> ArchivedRows:
         """Return a cursor over rows of a metric and account (None: all), timed in sorted intervals, at offsets of [first, last).
 
         Row groups hold other rows, too: the caller has to check each row. Append times are there for offsets from
-        `appends_from` on. Call it in the turn of the loop that takes the view.
+        `appends_from` on. Call it in the turn of the loop that takes the view. With `last_account`, the rows
+        are of the accounts from `account` up to that one.
         """
         ...
 

@@ -16,7 +16,16 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Counters, Record, ScanRequest, ScanRow, ScanState, ScanUnique, ScanValue
+from tallymark_core.layouts import (
+    Counters,
+    Record,
+    ScanRequest,
+    ScanRow,
+    ScanSpan,
+    ScanState,
+    ScanUnique,
+    ScanValue,
+)
 from tallymark_core.library import Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import Aggregation
@@ -55,6 +64,7 @@ ROWS_MAX: Final = 16 << 20  # of a scan over all accounts; 96 bytes each
 _ADVANCE_EVENTS: Final = 20_000  # for opening a file, or setting up a row group
 _DECODING_COST: Final = 4  # for each archived event
 _PASSES_MAX: Final = 4_096
+_NO_SPANS: Final = np.zeros((0, ScanSpan.WORDS), np.int64)
 METRIC_INDEXES: Final = 65_536  # that a metric column can name
 
 
@@ -93,6 +103,7 @@ class TotalsScan:
         rules: LogRules = FIRST,
         skipped: IntArray = NO_OFFSETS,
         erased: Erased = NOBODY,
+        spans: IntArray = _NO_SPANS,
     ) -> None:
         """Prepare to scan the events below offset `applied`.
 
@@ -112,11 +123,14 @@ class TotalsScan:
             rules: of the log, as of `applied`.
             skipped: ascending offsets of events that don't count.
             erased: the erased accounts, as of `applied`.
+            spans: `layouts.ScanSpan`, for a scan over all accounts. With spans, only their events count;
+                `intervals` have to cover them.
         """
         self._starts, self._ends, self._buckets = columns_of(intervals, 3)
         assert (self._ends[:-1] <= self._starts[1:]).all(), "intervals are sorted and disjoint"
         self._source = source
         self._skipped = skipped
+        self._spans = spans
         self._applied = applied
         archived = usable(archived, source.log_start)
         last = min(metric.end_offset, applied)
@@ -181,9 +195,13 @@ class TotalsScan:
         self._sinces: IntArray = np.array(sorted(set(since.tolist()) - {0}), np.int64)
         if archived is not None and intervals and self._first < self._last:
             is_unique = metric.aggregation.counts_distinct
+            accounts = (
+                spans[[0, -1], ScanSpan.ACCOUNT].view(np.uint64).tolist() if len(spans) else [account] * 2
+            )
             self._archived = archived.rows(
                 uid=metric.uid,
-                account=account,
+                account=accounts[0],
+                last_account=accounts[1],
                 starts=self._starts,
                 ends=self._ends,
                 first=self._first,
@@ -338,6 +356,8 @@ class TotalsScan:
             ends=self._ends,
             buckets=self._buckets,
             interval_count=len(self._starts),
+            spans=self._spans,
+            span_count=len(self._spans),
             dimensions=tables.dims,
             dimension_count=len(tables.dims),
             keys=tables.keys,

@@ -1,0 +1,159 @@
+"""Reads the raw events of many accounts' queries in one scan for each metric.
+
+A billing month that begins within a day needs the raw events of its first and last day, and each
+account has other hours. Separate scans would read a day's records once for each account.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import numpy as np
+
+from tallymark_core.layouts import ScanRow, ScanSpan
+from tallymark_protocol import limits
+from tallymark_store.fold import Fold
+from tallymark_store.queries.questions import Question
+from tallymark_store.queries.scan.archived_rows import Archived
+from tallymark_store.queries.scan.bucket_plan import Interval, columns_of
+from tallymark_store.queries.scan.raw_totals import IntArray, TotalsScan, bits_of
+from tallymark_store.queries.scan.record_source import RecordSource
+from tallymark_store.queries.scan.scanned_metric import DimensionTables
+from tallymark_store.queries.stepped_reads import SteppedRead
+
+_NO_ROWS: Final = np.zeros((0, ScanRow.WORDS), np.int64)
+_ROWS_MAX: Final = 4 * limits.QUERY_ROWS_MAX  # of a shared scan
+_BUCKETS: Final = 1 << 32  # more than a query has
+
+
+class ScanPart:
+    """One query's part of a shared scan. A query whose part isn't `done` has to be planned again."""
+
+    reads_files = False
+    tables: DimensionTables  # once it is done
+
+    def __init__(self, account: int, intervals: Sequence[Interval], end_offset: int) -> None:
+        self.account = account
+        self.intervals = intervals
+        self.end_offset = end_offset  # up to which the query's cells have the events
+        self.rows = _NO_ROWS
+        self.done = False
+
+    def step(self, events_max: int) -> bool:  # noqa: ARG002  # of `Scan`
+        """Refuse to read."""
+        raise AssertionError("only the shared scan reads")
+
+
+class SharedScans:
+    """Collects the scans that queries need, then makes them in `read`. The fold may go on meanwhile.
+
+    The arguments are those of `answers.Reads`.
+    """
+
+    def __init__(
+        self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None], uniques_max: int
+    ) -> None:
+        self._fold = fold
+        self._source = source
+        self._archive = archive
+        self._uniques_max = uniques_max
+        self._skipped, self._erased, self._rules = fold.corrections.out, fold.erased, fold.rules
+        self._questions: dict[object, Question] = {}  # by scan, like the next field
+        self._parts: defaultdict[object, list[ScanPart]] = defaultdict(list)
+        self._counts: Counter[object] = Counter()  # of each account's equal questions
+
+    @property
+    def is_current(self) -> bool:
+        """Whether further queries can share the scans: no correction or erasure has come between."""
+        fold = self._fold
+        return (
+            fold.corrections.out is self._skipped
+            and fold.erased is self._erased
+            and fold.rules is self._rules
+        )
+
+    def part(self, question: Question, account: int, intervals: Sequence[Interval]) -> ScanPart | None:
+        """Return an account's part of a scan; None where the query needs a scan of its own, or a refusal."""
+        if (
+            not self.is_current
+            or self._erased.offset_of(account) >= 0
+            or _may_be_dropped(question, intervals)
+        ):
+            return None
+        asked = question.slot, tuple(question.filters), tuple(question.group_by)
+        key = asked, self._counts[asked, account]  # an account's spans in one scan don't overlap
+        self._counts[asked, account] += 1
+        self._questions[key] = question
+        self._parts[key].append(part := ScanPart(account, intervals, self._fold.applied))
+        return part
+
+    def read(self) -> SteppedRead[None]:
+        """Return the read that completes all parts. Raises as `TotalsScan`."""
+        # An erasure rewrites the archive, which then no longer fits the cells that the queries have read.
+        keys = list(self._parts) if self._fold.erased is self._erased else []
+        scans = [_SharedScan(self._parts[key]) for key in keys]
+        made = [self._scan(self._questions[key], one.spans) for key, one in zip(keys, scans, strict=True)]
+
+        def distribute() -> None:
+            for one, scan in zip(scans, made, strict=True):
+                one.distribute(scan)
+
+        return SteppedRead(made, distribute, lambda: sum(len(scan.rows) for scan in made))
+
+    def _scan(self, question: Question, spans: IntArray) -> TotalsScan:
+        return TotalsScan(
+            self._source,
+            question.metric,
+            account=None,
+            keeps_accounts=False,
+            intervals=_covering(spans),
+            applied=int(spans[:, ScanSpan.END_OFFSET].max()),
+            filters=question.filters,
+            group_by=question.group_by,
+            uniques_max=self._uniques_max,
+            rows_max=_ROWS_MAX,
+            archived=self._archive(),
+            rules=self._rules,
+            skipped=self._skipped,
+            spans=spans,
+        )
+
+
+class _SharedScan:
+    """The parts of one scan. The scan's bucket `n * _BUCKETS + b` is bucket b of part n."""
+
+    def __init__(self, parts: Sequence[ScanPart]) -> None:
+        self._parts = sorted(parts, key=lambda part: part.account)
+        spans = [
+            (bits_of(part.account), start, end, part.end_offset, number * _BUCKETS + bucket)
+            for number, part in enumerate(self._parts)
+            for start, end, bucket in part.intervals
+        ]
+        self.spans = np.ascontiguousarray(columns_of(spans, ScanSpan.WORDS).T)
+
+    def distribute(self, scan: TotalsScan) -> None:
+        """Give each part its rows of the finished scan."""
+        rows = scan.rows[scan.rows[:, ScanRow.BUCKET].argsort()]
+        numbers, rows[:, ScanRow.BUCKET] = np.divmod(rows[:, ScanRow.BUCKET], _BUCKETS)
+        bounds = numbers.searchsorted(np.arange(len(self._parts) + 1)).tolist()
+        for part, first, end in zip(self._parts, bounds, bounds[1:], strict=False):
+            part.rows, part.tables, part.done = rows[first:end], scan.tables, True
+
+
+def _may_be_dropped(question: Question, intervals: Sequence[Interval]) -> bool:
+    return question.archived is not None and any(
+        item.metric_uid == question.metric.uid and start < item.end_ns and item.start_ns < end
+        for item in question.archived.dropped
+        for start, end, _ in intervals
+    )
+
+
+def _covering(spans: IntArray) -> list[Interval]:
+    """Return the sorted, disjoint intervals that some spans cover."""
+    spans = spans[spans[:, ScanSpan.START].argsort()]
+    starts, ends = spans[:, ScanSpan.START], np.maximum.accumulate(spans[:, ScanSpan.END])
+    is_first = np.append(True, starts[1:] > ends[:-1])
+    bounds = zip(starts[is_first].tolist(), ends[np.roll(is_first, -1)].tolist(), strict=True)
+    return [(start, end, 0) for start, end in bounds]
