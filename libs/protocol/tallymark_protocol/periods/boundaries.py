@@ -219,11 +219,6 @@ def month_of(time_ns: int, zone: ZoneTable) -> Period:
     return _month_period(time_ns // SECOND_NS, 1, zone)
 
 
-def cycle_of(time_ns: int, cycle_day: int, zone: ZoneTable) -> Period:
-    """Return the month from a day on, 1 to 31, that contains an instant. In a shorter month it begins on the last day."""
-    return _month_period(time_ns // SECOND_NS, cycle_day, zone)
-
-
 def date_of(time_ns: int, zone: ZoneTable) -> int:
     """Return the reading of the zone's clocks at 00:00 of the day that contains an instant, as a local range has readings."""
     return _day_number(time_ns // SECOND_NS, zone) * DAY_NS

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from typing import Final
 
+from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.anchors import Anchor
@@ -72,7 +73,7 @@ def subscription_billing(
     """
     ledger, at_once_ns = partition.judged.ledger, next_microsecond(now_ns)
     months = ledger.billings.months_of(account)
-    set_ns = None
+    set_ns, last_set_ns = None, max((one.set_ns for one in months.billings), default=0)
     if months.billings:
         last, running = months.billings[-1], running_month(months, now_ns)
         is_same = last.anchor == Anchor(0, day, clock_ns, zone)
@@ -96,6 +97,11 @@ def subscription_billing(
         from_ns = min(_earliest_start(partition, account, billing, now_ns, sealing_ns), at_once_ns)
     if set_ns is None:
         set_ns = _set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
+        # Thresholds need a cell for the first month. One that begins within this time of `set_ns` is never
+        # taken for whole, so it may lack the events of the seconds by which the billing is dated back.
+        ahead_ns, first = limits.TIME_FUTURE_NS_MAX, Anchor(0, day, clock_ns, zone).period_at(from_ns)
+        if now_ns - ahead_ns <= from_ns and now_ns + ahead_ns < first.end_ns and from_ns > last_set_ns:
+            set_ns = min(set_ns, from_ns)
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 

@@ -29,7 +29,8 @@ from tallymark_protocol.definitions.voids import copy_properties
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import CorrectionTerms, EventChoice, RefusalRow
 from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
-from tallymark_protocol.periods.boundaries import ALL_TIME, cycle_of, day_of, from_ns, month_of
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.boundaries import ALL_TIME, day_of, from_ns, month_of
 from tallymark_protocol.periods.names import current_billing_period, named_period, to_spec
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, transitions
 from tallymark_protocol.values.identifiers import encode_event_id
@@ -371,7 +372,7 @@ def test_monthly_grants_move_with_the_billing_day():
     run.store(grant_event(1, "api", 50, every="month", id="plan"), Event(2, "tokens", 5))
     for account in (0, 1, 2):
         run.set_billing(account, 17, AUCKLAND)
-    first = cycle_of(run.now, 17, AUCKLAND).end_ns
+    first = Anchor(0, 17, 0, AUCKLAND).period_at(run.now).end_ns
 
     def resets(account):
         return run.ledger.standing(account, 0, run.now, run.now).resets_ns
@@ -382,12 +383,15 @@ def test_monthly_grants_move_with_the_billing_day():
     run.set_billing(1, 3, UTC)
     assert resets(1) == first
     run.now = first
-    assert (resets(0), resets(1)) == (cycle_of(first, 17, AUCKLAND).end_ns, cycle_of(first, 3, UTC).end_ns)
+    assert (resets(0), resets(1)) == (
+        Anchor(0, 17, 0, AUCKLAND).period_at(first).end_ns,
+        Anchor(0, 3, 0, UTC).period_at(first).end_ns,
+    )
     run.store(Event(1, "tokens", 10), Event(1, "tokens", 4, first - 1))
     assert (run.month(1, "current"), run.month(1, "last")) == ((20, 0), (50, 18))
     run.now += 100 * DAY
     run.store(Event(2, "tokens", 1))
-    assert resets(2) == cycle_of(run.now, 17, AUCKLAND).end_ns
+    assert resets(2) == Anchor(0, 17, 0, AUCKLAND).period_at(run.now).end_ns
     run.restart()
     assert len(months_with_usage(run.ledger, 0, current_billing_period(), run.now, 0).rows) == 1
     run.driver.check_digests()

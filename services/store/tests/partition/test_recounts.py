@@ -11,7 +11,8 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import change_event, grant_event
 from tallymark_protocol.definitions.voids import copy_properties
 from tallymark_protocol.model import Allowance, Draw, Event
-from tallymark_protocol.periods.boundaries import cycle_of, from_ns, month_of
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.boundaries import from_ns, month_of
 from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.rules import BILLS
@@ -220,7 +221,7 @@ def test_a_window_that_has_kept_its_end_keeps_it_in_a_recount():
         run.set_billing(account, 17, AUCKLAND)
     run.store(copies[0])
     resets = [run.ledger.standing(account, 0, run.now, run.now).resets_ns for account in (1, 2)]
-    assert resets == [month_of(run.now, UTC).end_ns, cycle_of(run.now, 17, AUCKLAND).end_ns]
+    assert resets == [month_of(run.now, UTC).end_ns, Anchor(0, 17, 0, AUCKLAND).period_at(run.now).end_ns]
 
 
 @pytest.mark.parametrize("days", [0, 3, 33])
