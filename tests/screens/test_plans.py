@@ -177,6 +177,24 @@ async def test_an_upgrade_replaces_the_allowance_and_a_downgrade_is_withdrawn(wo
     assert [one.state for one in await client.subscriptions("acme")] == ["default"]
 
 
+async def test_a_yearly_subscription_gets_seats_and_a_pause_and_its_plan_keeps_the_term(world):
+    client, page, base = world
+    await client.plans.create(Plan("annual", {"api": Allowance(1_000, per_seat=True)}, term="year"))
+    assert "a year" in await page.go(f"{base}#/plans/annual")
+    await submit(page, "Change this plan", "Change the plan", {"name": "Annual"})
+    await confirm(page, "Change the plan")
+    assert (await client.plans.get("annual", version=2)).term == "year"
+    await client.subscribe("acme", "annual")
+    await client.cancel("acme")
+    assert "yearly term until" in await page.go(f"{base}#/accounts/acme")
+    await submit(page, "Quantity", "Change the quantity", {"quantity": "3"})
+    await confirm(page, "Change the quantity", "3,000 left")
+    await submit(page, "Pause", "Pause the subscription")
+    await confirm(page, "Pause the subscription", "Paused. Ends on")
+    await submit(page, "Resume", "Resume the subscription")
+    await confirm(page, "Resume the subscription", "3,000 left")
+
+
 async def test_a_grant_is_changed_and_ended_and_the_billing_day_is_set(world):
     client, page, base = world
     await client.grant("acme", "api", 10_000, id=SCRIPT, every="month")

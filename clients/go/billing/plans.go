@@ -20,6 +20,15 @@ const (
 	PlanPack  PlanKind = "pack"   // credits that a Stripe checkout grants once
 )
 
+// Term is what one payment covers.
+type Term string
+
+// The terms.
+const (
+	TermMonth Term = "month"
+	TermYear  Term = "year"
+)
+
 // Plan is a named set of allowances to which accounts subscribe.
 type Plan struct {
 	Code         string               `json:"code"`
@@ -29,6 +38,7 @@ type Plan struct {
 	Kind         PlanKind             `json:"kind,omitempty"`          // empty: PlanBase
 	Group        string               `json:"group,omitempty"`         // plans of one kind and group replace each other
 	Default      bool                 `json:"default,omitempty"`       // the plan holds for accounts without a subscription
+	Term         Term                 `json:"term,omitempty"`          // cancellations and downgrades wait for its end; empty: TermMonth
 	StripePrices []string             `json:"stripe_prices,omitempty"` // ids or lookup keys
 	ValidDays    int                  `json:"valid_days,omitempty"`    // after which a pack's credits expire; 0: never
 	Version      int                  `json:"version,omitempty"`       // set by the server
@@ -39,7 +49,7 @@ type MigrateRequest struct {
 	Plan           string `json:"-"`
 	Version        int    `json:"version,omitempty"`      // 0: the current version
 	FromVersion    int    `json:"from_version,omitempty"` // 0: every earlier version
-	When           When   `json:"when,omitempty"`         // Now or MonthEnd; empty: only a downgrade waits for the month's end
+	When           When   `json:"when,omitempty"`         // Now or MonthEnd; empty: only a downgrade waits for the term's end
 	Preview        bool   `json:"preview,omitempty"`      // only return what would change
 	IdempotencyKey string `json:"-"`                      // as in VoidRequest
 }

@@ -79,6 +79,32 @@ func TestASubscriptionIsChangedWithdrawnAndCancelled(t *testing.T) {
 	equal(t, listed, cancelled)
 }
 
+func TestAYearlySubscriptionGetsSeatsAndIsPaused(t *testing.T) {
+	client, ctx := connect(t)
+	const account, code = "go yearly", "go_annual"
+	_, err := client.Plans.Create(ctx, billing.Plan{Code: code, Term: billing.TermYear})
+	must(t, err)
+	anchor := time.Now().UTC().Truncate(time.Second).Add(-time.Minute)
+	made, err := client.Subscriptions.Subscribe(ctx, billing.SubscribeRequest{Account: account, Plan: code, Anchor: anchor})
+	must(t, err)
+	equal(t, []any{made.Term, made.Anchor, made.TermEndsAt.Year()}, []any{billing.TermYear, anchor, anchor.Year() + 1})
+	_, err = client.Subscriptions.Cancel(ctx, billing.CancelRequest{Account: account, When: billing.TermEnd})
+	must(t, err)
+	_, err = client.Subscriptions.WithdrawChange(ctx, billing.WithdrawRequest{Account: account, Kind: billing.ChangePause})
+	must(t, err)
+	changed, err := client.Subscriptions.Change(ctx, billing.ChangeSubscriptionRequest{Account: account, Plan: code, Quantity: 3})
+	must(t, err)
+	equal(t, []any{changed.Quantity, changed.EndsAt}, []any{int64(3), made.TermEndsAt})
+	paused, err := client.Subscriptions.Pause(ctx, billing.PauseRequest{Account: account})
+	must(t, err)
+	listed, err := client.Subscriptions.ListWithPaused(ctx, account)
+	must(t, err)
+	equal(t, []any{listed, paused[0].State}, []any{paused, billing.SubscriptionPaused})
+	resumed, err := client.Subscriptions.Resume(ctx, billing.PauseRequest{Account: account, Plan: code})
+	must(t, err)
+	equal(t, resumed[0].State, billing.SubscriptionActive)
+}
+
 func TestOverridesStayUnlessTheyAreReplaced(t *testing.T) {
 	client, ctx := connect(t)
 	createFeature(t, ctx, `{"code": "go_seats"}`)

@@ -301,21 +301,39 @@ export class Client {
 
   // Plans and subscriptions
 
-  async subscribe(account, plan, { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source, ...options } = {}) {
-    const terms = { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source };
+  async subscribe(account, plan, { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source, anchor, term, ...options } = {}) {
+    const terms = { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source, anchor, term };
     return this.#write("/v1/subscriptions", { document: { account: accountText(account), plan, ...terms } }, options);
   }
 
+  async changeSubscription(account, plan, { quantity, overrides, when, firstMonth, ...options } = {}) {
+    const document = { account: accountText(account), plan, quantity, overrides, when, firstMonth };
+    return (await this.#write("/v1/subscriptions/change", { document }, options)).subscription;
+  }
+
   async cancel(account, plan, { when, ...options } = {}) {
-    return (await this.#write("/v1/subscriptions/cancel", { document: { account: accountText(account), plan, when } }, options)).subscriptions;
+    return this.#schedule("cancel", account, { plan, when }, options);
   }
 
-  async withdrawChange(account, plan, options = {}) {
-    return (await this.#write("/v1/subscriptions/withdraw", { document: { account: accountText(account), plan } }, options)).subscriptions;
+  async pause(account, plan, { when, ...options } = {}) {
+    return this.#schedule("pause", account, { plan, when }, options);
   }
 
-  async subscriptions(account) {
-    return (await this.#get("/v1/subscriptions", { account: named(account) })).subscriptions;
+  async resume(account, plan, { when, ...options } = {}) {
+    return this.#schedule("resume", account, { plan, when }, options);
+  }
+
+  async withdrawChange(account, plan, { kind, ...options } = {}) {
+    return this.#schedule("withdraw", account, { plan, kind }, options);
+  }
+
+  async #schedule(action, account, fields, options) {
+    return (await this.#write(`/v1/subscriptions/${action}`, { document: { account: accountText(account), ...fields } }, options)).subscriptions;
+  }
+
+  async subscriptions(account, { includePaused, ...others } = {}) {
+    checkNone(others);
+    return (await this.#get("/v1/subscriptions", { account: named(account), include_paused: includePaused })).subscriptions;
   }
 
   plans = {

@@ -291,6 +291,9 @@ export interface Allowance<A = Amount> {
   caps?: Cap<A>[] | undefined;
 }
 
+/** What one payment covers. */
+export type Term = "month" | "year";
+
 export type PlanKind = "base" | "add_on" | "pack";
 
 /** A named set of allowances to which accounts subscribe. */
@@ -306,6 +309,8 @@ export interface Plan {
   group?: string | undefined;
   /** Whether the plan holds for accounts without a subscription. */
   default?: boolean | undefined;
+  /** Cancellations and downgrades wait for the term's end. Default: "month". */
+  term?: Term | undefined;
   /** The ids or lookup keys of the plan's Stripe prices. */
   stripePrices?: string[] | undefined;
   /** After how many days a pack's credits expire. */
@@ -318,16 +323,16 @@ export interface Plan {
 export type PlanVersion = { [K in Exclude<keyof Plan, "features">]-?: Exclude<Plan[K], undefined> } & { features: Record<string, Allowance<Exact>> };
 
 /** When a change takes effect. An instant may be in the past or the future. */
-export type When = "now" | "month_end" | Date | (string & {});
+export type When = "now" | "term_end" | "month_end" | Date | (string & {});
 
 export interface SubscribeOptions extends WriteOptions {
   /** The number of seats, or of add-ons. Default: the account's quantity, or 1. */
   quantity?: number | undefined;
   /** By feature, allowances that replace the plan's for this account. Default: they stay if the plan stays. */
   overrides?: Record<string, Allowance> | undefined;
-  /** Default: now, but a downgrade waits for the end of the account's month. */
+  /** Default: now, but a downgrade waits for the end of the paid term. */
   when?: When | undefined;
-  /** The allowance for the month of the change: the "whole" amount (the default), a "prorated" amount, or a "new" billing month from now. */
+  /** The allowance for the month of the change: the "whole" amount (the default), a "prorated" amount, or a "new" term. */
   firstMonth?: "whole" | "prorated" | "new" | undefined;
   trialDays?: number | undefined;
   trialEndsAt?: Instant | undefined;
@@ -338,11 +343,28 @@ export interface SubscribeOptions extends WriteOptions {
   version?: number | undefined;
   /** The billing day that a first subscription or a new month sets. Default: the day on which it starts. */
   billingDay?: number | undefined;
-  /** The time zone of the billing months of an account that has no billing day. Default: UTC. */
+  /** The time zone of the billing months of an account that has no billing day. Default: UTC. With an anchor, "UTC" makes the terms count in UTC. */
   timeZone?: string | undefined;
   /** A label for the system that manages the subscription. */
   source?: string | undefined;
+  /** An instant at which a term begins. Default: unchanged, or the terms follow the account's billing months. */
+  anchor?: Instant | undefined;
+  /** Default: it stays if the plan stays, and is otherwise the plan's. */
+  term?: Term | undefined;
 }
+
+export interface ChangeSubscriptionOptions extends WriteOptions {
+  /** The number of seats, or of add-ons. Default: unchanged. */
+  quantity?: number | undefined;
+  /** By feature, allowances that replace the plan's for this account; `{}` removes them. Default: unchanged. */
+  overrides?: Record<string, Allowance> | undefined;
+  /** Default: now, but a downgrade waits for the end of the paid term. */
+  when?: When | undefined;
+  firstMonth?: "whole" | "prorated" | undefined;
+}
+
+/** What can be scheduled, and withdrawn. An "end" is the `endsAt` of a contract. */
+export type ChangeKind = "plan" | "quantity" | "overrides" | "cancellation" | "end" | "pause";
 
 /** An account's subscription to a plan. */
 export interface Subscription {
@@ -351,16 +373,21 @@ export interface Subscription {
   version: number;
   kind: PlanKind;
   /** "default" is the default plan, which needs no subscription. */
-  state: "active" | "trial" | "scheduled" | "ended" | "default";
+  state: "active" | "trial" | "scheduled" | "ended" | "default" | "paused";
   quantity: number;
   overrides: Record<string, Allowance<Exact>>;
   startedAt: string;
   trialEndsAt: string | null;
   /** When the account leaves the plan; null if that isn't scheduled. */
   endsAt: string | null;
-  /** The next scheduled change. Its `plan` is null if the subscription ends. */
+  /** The next scheduled change. Its `plan` is null if the subscription ends, or is paused. */
   next: { at: string; plan: string | null; version: number | null; quantity: number | null } | null;
   source: string;
+  /** From when the terms count; null if they follow the billing months. */
+  anchor: string | null;
+  term: Term;
+  /** The end of the running term or trial; null if none is running. */
+  termEndsAt: string | null;
 }
 
 export interface MigrateOptions extends WriteOptions {
@@ -368,7 +395,7 @@ export interface MigrateOptions extends WriteOptions {
   version?: number | undefined;
   /** Migrate only the subscribers of this version. Default: those of every earlier version. */
   fromVersion?: number | undefined;
-  /** Default: now, but a downgrade waits for the end of each account's month. */
+  /** Default: now, but a downgrade waits for the end of each account's term. */
   when?: "now" | "month_end" | undefined;
   /** Only return what would change. */
   preview?: boolean | undefined;
@@ -747,12 +774,18 @@ export class Client {
 
   /** Puts an account on a plan, in place of any other plan of its group. If a downgrade has to wait, the result has the current plan, with the change in `next`. */
   subscribe(account: Account, plan: string, options?: SubscribeOptions): Promise<Subscription>;
-  /** Ends the subscription to a plan, or without a plan all subscriptions, by default at the end of the month or trial. Returns the account's subscriptions. */
+  /** Changes seats or overrides, and leaves a trial and all else that is scheduled. Null: a dated change has arrived before its subscription. */
+  changeSubscription(account: Account, plan: string, options: ChangeSubscriptionOptions): Promise<Subscription | null>;
+  /** Pauses the subscription to a plan, or all subscriptions, by default now. Returns the account's subscriptions, paused ones last. */
+  pause(account: Account, plan?: string | null, options?: WriteOptions & { when?: When | undefined }): Promise<Subscription[]>;
+  /** Ends a pause, by default now. Otherwise the same as `pause`. */
+  resume(account: Account, plan?: string | null, options?: WriteOptions & { when?: When | undefined }): Promise<Subscription[]>;
+  /** Ends the subscription to a plan, or without a plan all subscriptions, by default at the end of the term or trial. Returns the account's subscriptions. */
   cancel(account: Account, plan?: string | null, options?: WriteOptions & { when?: When | undefined }): Promise<Subscription[]>;
-  /** Withdraws a scheduled downgrade or cancellation, for one plan or for all. Returns the account's subscriptions. */
-  withdrawChange(account: Account, plan?: string | null, options?: WriteOptions): Promise<Subscription[]>;
+  /** Withdraws what is scheduled for one plan or for all, by default every kind but "end". Returns the account's subscriptions. */
+  withdrawChange(account: Account, plan?: string | null, options?: WriteOptions & { kind?: ChangeKind | undefined }): Promise<Subscription[]>;
   /** Returns an account's current and scheduled subscriptions, base plans first, including the default plan if it holds. */
-  subscriptions(account: Account | null): Promise<Subscription[]>;
+  subscriptions(account: Account | null, options?: { includePaused?: boolean | undefined }): Promise<Subscription[]>;
 
   /** Removes an event from every total and frees its id. After an UnavailableError, retry with the error's `idempotencyKey`; otherwise the retry could void newer usage with that id. */
   void(account: Account, metric: string, event: VoidOptions): Promise<Voided>;

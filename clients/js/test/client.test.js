@@ -338,6 +338,19 @@ test("a subscription is changed, withdrawn and cancelled, and is on the bill", a
   assert.deepEqual([await admin.cancel(account, "large", { when: "now" }), await admin.subscriptions(account)], [[], []]);
 });
 
+test("a yearly subscription with an anchor gets seats, and is paused", async () => {
+  assert.equal((await admin.plans.create({ code: "annual", term: "year" })).term, "year");
+  const anchor = new Date(Math.floor(Date.now() / 1000 - 60) * 1000);
+  const { term, termEndsAt, anchor: shown } = await admin.subscribe("yearly", "annual", { anchor });
+  assert.deepEqual([term, new Date(shown), new Date(termEndsAt).getUTCFullYear()], ["year", anchor, anchor.getUTCFullYear() + 1]);
+  await admin.cancel("yearly", null, { when: "term_end" });
+  assert.equal((await admin.changeSubscription("yearly", "annual", { quantity: 3 })).endsAt, termEndsAt);
+  assert.equal((await admin.withdrawChange("yearly", null, { kind: "pause" }))[0].endsAt, termEndsAt);
+  const paused = await admin.pause("yearly");
+  assert.deepEqual([await admin.subscriptions("yearly"), await admin.subscriptions("yearly", { includePaused: true }), paused[0].state], [[], paused, "paused"]);
+  assert.deepEqual((await admin.resume("yearly", "annual")).map(({ state, quantity }) => [state, quantity]), [["active", 3]]);
+});
+
 test("subscribers keep their version until they are migrated", async () => {
   await newFeature("versioned");
   const first = await admin.plans.create({ code: "growing", features: { versioned: { amount: 10 } } });

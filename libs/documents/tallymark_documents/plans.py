@@ -13,7 +13,7 @@ from tallymark_documents import values
 from tallymark_documents.amounts import AMOUNT, amount_of
 from tallymark_documents.caps import CapDocument, cap_documents, caps_of
 from tallymark_protocol.messages import SubscriptionState
-from tallymark_protocol.model import Every, Limit, PlanKind
+from tallymark_protocol.model import Every, Limit, PlanKind, Term
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 Decimals = Mapping[str, int | None]  # of the amounts of each feature, by code
@@ -79,6 +79,9 @@ class PlanDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         bool, Meta(description="Whether the plan holds for accounts without a subscription.")
     ] = False
     features: dict[str, PlanAllowanceDocument] = {}
+    term: Annotated[
+        Term, Meta(description="What one payment covers. Cancellations and downgrades wait for its end.")
+    ] = "month"
     stripe_prices: Annotated[
         list[str], Meta(description="The ids or lookup keys of the plan's Stripe prices.")
     ] = []
@@ -92,7 +95,7 @@ class ScheduledChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The next change of a subscription."""
 
     at: str
-    plan: Annotated[str | None, Meta(description="Null: the subscription ends.")]
+    plan: Annotated[str | None, Meta(description="Null: the subscription ends, or is paused.")]
     version: int | None
     quantity: int | None
 
@@ -114,6 +117,13 @@ class SubscriptionDocument(msgspec.Struct, frozen=True, kw_only=True):
     ]
     next: ScheduledChangeDocument | None
     source: Annotated[str, Meta(description="Who manages the subscription, such as `stripe`.")]
+    anchor: Annotated[
+        str | None, Meta(description="From when the terms count; null: they follow the billing months.")
+    ]
+    term: Term
+    term_ends_at: Annotated[
+        str | None, Meta(description="The end of the running term or trial; null: none is running.")
+    ]
 
 
 class AllowanceChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -205,13 +215,15 @@ def plan_document(plan: Plan, decimals: Decimals) -> PlanDocument:
 
 def subscription_document(found: Subscription, decimals: Decimals) -> SubscriptionDocument:
     """Return a subscription for JSON."""
-    change, same = found.next, ("account", "plan", "version", "kind", "state", "quantity", "source")
+    change, same = found.next, ("account", "plan", "version", "kind", "state", "quantity", "source", "term")
     return SubscriptionDocument(
         **{field: getattr(found, field) for field in same},
         overrides=_allowance_documents(found.overrides, decimals),
         started_at=rfc3339(to_ns(found.started_at)),
         trial_ends_at=values.shown_instant(found.trial_ends_at),
         ends_at=values.shown_instant(found.ends_at),
+        anchor=values.shown_instant(found.anchor),
+        term_ends_at=values.shown_instant(found.term_ends_at),
         next=None
         if change is None
         else ScheduledChangeDocument(

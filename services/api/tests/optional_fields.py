@@ -9,7 +9,7 @@ PAST, FUTURE = "2026-11-01T00:00:00Z", "2126-11-01T00:00:00Z"
 # By name. A value that can name other accounts or metrics than `acme` and `gb` does.
 VALUES = {
     **dict.fromkeys(["description", "reason", "author", "name", "id", "id_prefix", "event_name"], "a"),
-    **dict.fromkeys(["time", "from", "starts_at", "since", "start", "eventFrom", "when"], PAST),
+    **dict.fromkeys(["time", "from", "starts_at", "since", "start", "eventFrom", "when", "anchor"], PAST),
     **dict.fromkeys(["to", "expires_at", "ends_at", "trial_ends_at"], FUTURE),
     **dict.fromkeys(["replace", "repeats", "move_credits", "from_start", "ends_with_period"], True),
     **dict.fromkeys(["sets_caps", "by_customer", "temporary", "in_units"], True),
@@ -49,6 +49,7 @@ VALUES = {
     "report_time": "end",
     "secret": "a secret of enough characters for a test",
     "source": {"metric": "secrets"},
+    "term": "year",
     "thresholds": [{"code": "t", "value": 1}],
     "time_unit": "hour",
     "time_zone": "UTC",

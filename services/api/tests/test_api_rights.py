@@ -133,6 +133,15 @@ RULES = {
         "c", "a", "", {"account": "acme", "plan": "pro"}, lambda c: c.subscribe("acme", "pro")
     ),
     "POST /v1/subscriptions/cancel": Rule("c", "a", "", {"account": "acme"}, lambda c: c.cancel("acme")),
+    "POST /v1/subscriptions/change": Rule(
+        "c",
+        "a",
+        "",
+        {"account": "acme", "plan": "pro", "quantity": 2},
+        lambda c: c.change_subscription("acme", "pro", quantity=2),
+    ),
+    "POST /v1/subscriptions/pause": Rule("c", "a", "", {"account": "acme"}, lambda c: c.pause("acme")),
+    "POST /v1/subscriptions/resume": Rule("c", "a", "", {"account": "acme"}, lambda c: c.resume("acme")),
     "POST /v1/subscriptions/withdraw": Rule(
         "c", "a", "", {"account": "acme"}, lambda c: c.withdraw_change("acme")
     ),

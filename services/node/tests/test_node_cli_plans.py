@@ -106,3 +106,25 @@ def test_subscriptions_are_changed_cancelled_and_shown(tally, client):
 
     assert "as a trial" in tally("subscribe", "zoo", "pro", "--trial-days", "14").stdout
     assert "month_end" in tally("subscribe", "zoo", "pro", "--when", "soon", status=2).stderr
+
+
+@pytest.mark.ci
+def test_a_yearly_subscription_is_changed_and_paused(tally, client):
+    def shown(*words):
+        return json.loads(tally("--json", "subscriptions", *words).stdout)
+
+    tally("plans", "create", "annual", "--feature", "api=5/month", "--term", "year")
+    tally("plans", "update", "annual", "--feature", "api=6/month")
+    assert client.plans.get("annual").term == "year"
+    made = shown("create", "yearly", "annual", "--anchor", "2020-03-10T14:00:07Z")
+    assert (made["term"], made["term_ends_at"][4:]) == ("year", "-03-10T14:00:07Z")
+    assert "pauses on" in tally("subscriptions", "pause", "yearly", "--when", "month_end").stdout
+    shown("cancel", "yearly", "--when", "term_end")
+    shown("withdraw", "yearly", "--kind", "pause")
+    changed = shown("change", "yearly", "annual", "--quantity", "3")
+    assert (changed["quantity"], changed["next"]["at"]) == (3, made["term_ends_at"])
+    shown("pause", "yearly")
+    assert "paused" in tally("subscriptions", "list", "yearly").stdout
+    listed = [[one["plan"] for one in shown("list", "yearly", *more)] for more in ([], ["--include-paused"])]
+    assert ["annual" in plans for plans in listed] == [False, True]
+    assert "year until" in tally("subscriptions", "resume", "yearly", "annual").stdout

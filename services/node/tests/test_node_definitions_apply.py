@@ -261,3 +261,12 @@ features.disk.caps = [{ code = "fast", amount = 7, every = "week", where = { dis
     ):
         write(text.replace(*mistake))
         assert said in await run("apply --check", status=2)
+
+
+async def test_a_plans_term_is_applied_compared_and_pulled(run, client):
+    write('[plans.pro]\nterm = "year"\n')
+    await run("apply --yes")
+    await run("pull --force")
+    edit('term = "year"', 'term = "month"')
+    assert "term" in await run("apply --yes")
+    assert [one.term for one in await client.plans.versions("pro")] == ["year", "month"]

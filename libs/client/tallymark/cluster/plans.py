@@ -172,7 +172,7 @@ class AsyncPlans:
             code: the plan's code.
             version: the version that the subscribers get; None means the current version.
             from_version: migrate only the subscribers of this version; None means those of every earlier version.
-            when: as in `subscribe`. By default, a smaller allowance takes effect at the end of each account's month.
+            when: "now" or "month_end". By default, a smaller allowance takes effect at the end of each account's term.
             preview: only return what would change.
             timeout: in seconds, for each step.
 

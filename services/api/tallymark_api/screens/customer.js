@@ -63,7 +63,7 @@ function ownUsage(metric) {
 /** Returns the section with the account's plans and their scheduled changes. It is hidden if the account has no plan. */
 function plans() {
   const section = live("Plan", async () => {
-    const { subscriptions } = await ask("/v1/subscriptions").catch(ifForbidden({ subscriptions: [] }));
+    const { subscriptions } = await ask("/v1/subscriptions", { include_paused: true }).catch(ifForbidden({ subscriptions: [] }));
     section.hidden = !subscriptions.length;
     return subscriptions.map((one) => h("p", {}, h("strong", {}, one.plan), one.quantity > 1 && ` × ${number(one.quantity)}`, " ", one.kind === "add_on" && badge("add-on", "plain"), " ",
       scheduleOf(one, (instant) => dateOf(day(instant, own?.time_zone ?? "UTC")))));

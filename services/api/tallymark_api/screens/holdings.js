@@ -4,8 +4,8 @@ import { ask, versionsOf } from "./api.js";
 import { each } from "./parts.js";
 
 /** Returns an account's subscriptions, each with its plan's `group`, and with the `allowances` of its version and its exceptions. */
-export async function subscriptionsOf(account) {
-  return each((await ask("/v1/subscriptions", { account })).subscriptions, async (one) => {
+export async function subscriptionsOf(account, { withPaused } = {}) {
+  return each((await ask("/v1/subscriptions", { account, include_paused: withPaused })).subscriptions, async (one) => {
     const plan = (await versionsOf(one.plan)).find(({ version }) => version === one.version);
     return { ...one, group: plan.group, allowances: { ...plan.features, ...one.overrides } };
   });

@@ -7,7 +7,7 @@ import { featureSection } from "./features.js";
 import { day, dayInWords, many, number, wordsOf } from "./format.js";
 import { folded, live } from "./parts.js";
 import { stateOf } from "./subscriptions.js";
-import { amountOf, capLines, conditionsOf, scheduleOf } from "./terms.js";
+import { TERMS, amountOf, capLines, conditionsOf, scheduleOf } from "./terms.js";
 import { KINDS, deletionForm, migrationForm, planChanges, planForm, subscriberCounts, totalOf } from "./versions.js";
 
 const LISTED = 200; // subscribers, at least
@@ -34,6 +34,7 @@ function comparison(plans, countsOf) {
     ["code", (one) => [link(["plans", one.code], one.code), " ", one.default && badge("default"), h("small", {}, one.description)]],
     ...features.map((code) => [code, allowance(code)]),
     isPack && ["expires", (one) => (one.valid_days ? `after ${many(one.valid_days, "day")}` : "never")],
+    plans.some((one) => one.term === "year") && ["term", (one) => wordsOf(TERMS, one.term)],
     plans.some((one) => one.group) && ["group", (one) => one.group || "–"],
     plans.some((one) => one.stripe_prices.length) && ["Stripe prices", (one) => (one.stripe_prices.length ? one.stripe_prices.map((price) => h("div", { class: "id" }, price)) : "–")],
     ["version", (one) => String(one.version)],

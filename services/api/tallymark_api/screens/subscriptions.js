@@ -7,11 +7,11 @@ import { badge, h, link, table } from "./elements.js";
 import { billingStart, day, dayInWords, many, midnight, wordsOf } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
 import { asking, changing, folded, group, input, live, opening, shownIf, sure } from "./parts.js";
-import { allowanceChanges, amountOf, capLines, conditionsOf, planInWords, scheduleOf, termsOf } from "./terms.js";
+import { TERMS, allowanceChanges, amountOf, capLines, conditionsOf, planInWords, scheduleOf, termInWords, termsOf } from "./terms.js";
 
 const STRIPE = "stripe"; // the source of the subscriptions that follow Stripe
-const BADGES = { trial: "warn", scheduled: "plain", default: "plain" };
-const WHEN = [["now", "now"], ["month_end", "at the month's end"], ["date", "on a date"]];
+const BADGES = { trial: "warn", paused: "warn", scheduled: "plain", default: "plain" };
+const WHEN = [["now", "now"], ["term_end", "at the term's end"], ["month_end", "at the month's end"], ["date", "on a date"]];
 const FIRST_MONTH = [["whole", "the whole new allowance"], ["prorated", "a prorated allowance"], ["new", "a new month from now"]];
 const AFTER_TRIAL = [["end", "return to the former plan"], ["continue", "stay on this plan"]];
 
@@ -23,12 +23,12 @@ const timeIn = (billing) => (instant) => dayInWords(instant, billing.time_zone ?
 const ofStripe = (subscription) => subscription?.source === STRIPE && "Stripe manages this subscription. Change it in Stripe: the next comparison with Stripe may undo a change made here.";
 
 /** Returns the fields that say when a change takes effect. `usual` names the server's default. */
-const whenFields = (usual) => [input("when", "When", { options: [["", usual], ...WHEN] }), shownIf((valueOf) => valueOf("when") === "date", input("date", "Date", { type: "date", required: true }))];
+const whenFields = (usual) => [input("when", "When", { options: [["", usual], ...WHEN.filter(([, words]) => words !== usual)] }), shownIf((valueOf) => valueOf("when") === "date", input("date", "Date", { type: "date", required: true }))];
 const whenOf = ({ when, date }, zone) => (date ? midnight(date, zone) : when || undefined);
 const whenInWords = ({ when, date }) => (date ? `on ${date}` : wordsOf(WHEN, when));
 
 /** Returns the subscription that a plan would replace, for the preview. */
-const replacedBy = (plan, subscriptions) => subscriptions.find((one) => one.plan === plan.code || (one.kind === plan.kind && one.group === plan.group && (plan.kind === "base" || plan.group)));
+const replacedBy = (plan, subscriptions) => subscriptions.findLast((one) => one.plan === plan.code || (one.kind === plan.kind && one.group === plan.group && (plan.kind === "base" || plan.group)));
 
 /** Returns the request that a filled form stands for. */
 const subscribeRequest = (account, values, zone) => ({
@@ -42,6 +42,7 @@ const subscribeRequest = (account, values, zone) => ({
   ends_at: values.ends ? midnight(values.ends, zone) : undefined,
   version: values.version ? Number(values.version) : undefined,
   time_zone: values.time_zone,
+  term: values.term || undefined,
 });
 
 async function subscribeForm(account, features) {
@@ -49,7 +50,7 @@ async function subscribeForm(account, features) {
   const choices = some(plans.filter(({ kind }) => kind !== "pack"), "a plan").map(({ code, name, kind }) => [code, `${name ? `${name} (${code})` : code}${kind === "add_on" ? ", an add-on" : ""}`]);
   const exceptions = allowancesEditor(features, present[0]?.overrides ?? {}, "as in the plan");
   return asking([], "Subscribe", async (values) => {
-    const [versions, subscriptions, billing, grants] = await Promise.all([versionsOf(values.plan), subscriptionsOf(account), billingOf(account), grantsOf(account, features)]);
+    const [versions, subscriptions, billing, grants] = await Promise.all([versionsOf(values.plan), subscriptionsOf(account, { withPaused: true }), billingOf(account), grantsOf(account, features)]);
     const request = { ...subscribeRequest(account, values, billing.time_zone ?? values.time_zone ?? "UTC"), overrides: values.has_exceptions && exceptions.read(values) };
     const old = replacedBy(versions.at(-1), subscriptions);
     const staying = old?.plan === values.plan ? old : undefined;
@@ -60,13 +61,16 @@ async function subscribeForm(account, features) {
     const recurring = grants.filter((one) => one.every && one.state !== "ended" && Object.hasOwn(plan.features, one.feature));
     return {
       says: [`${account} gets ${planInWords({ plan: plan.code, version, quantity: request.quantity ?? old?.quantity })}${old ? `, instead of ${planInWords(old)}` : ""}.`,
-        `The change takes effect ${values.when ? whenInWords(values) : mayWait ? "now, or at the month's end if it is a downgrade" : "now"}.`].join(" "),
+        `The change takes effect ${values.when ? whenInWords(values) : mayWait ? "now, or at the term's end if it is a downgrade" : "now"}.`].join(" "),
       notes: [
         ...allowanceChanges(old?.allowances, { ...plan.features, ...request.overrides ?? staying?.overrides }),
         `For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`,
         request.trial_days && `After a trial of ${many(request.trial_days, "day")}, it will ${wordsOf(AFTER_TRIAL, values.after_trial)}.`,
         values.ends && `The subscription ends on ${values.ends}.`,
         !billing.day && "The account has no billing day, so its months start with the subscription.",
+        values.term && `One payment covers ${wordsOf(TERMS, values.term)}.`,
+        old?.state === "paused" && "This ends the pause.",
+        old?.state === "trial" && !request.trial_days && "This ends the trial.",
         old?.next && `This replaces what is scheduled: ${scheduleOf(old, timeIn(billing))}`,
         ...recurring.map((one) => `Its grant of ${termsOf(one)}, of ${one.feature} stays, and adds to the plan.`),
         ofStripe(old),
@@ -81,6 +85,7 @@ async function subscribeForm(account, features) {
     input("quantity", "Quantity: seats or add-ons", { type: "number", min: 1, placeholder: "unchanged, or 1" }),
     whenFields("now, unless a downgrade"),
     input("first_month", "In the month of the change", { options: FIRST_MONTH }),
+    input("term", "One payment covers", { options: [["", "unchanged, or the plan's term"], ...TERMS] }),
     input("trial_days", "Days of trial", { type: "number", min: 1, placeholder: "none" }),
     shownIf((valueOf) => valueOf("trial_days"), input("after_trial", "After the trial", { options: AFTER_TRIAL })),
     input("ends", "Ends on, if ever", { type: "date" }),
@@ -91,16 +96,40 @@ async function subscribeForm(account, features) {
 }
 
 const cancelForm = (account, subscription, billing) => asking([], "Cancel the subscription", async (values) => ({
-  says: `The subscription of ${account} to ${subscription.plan} ends ${values.when ? whenInWords(values) : "at the end of its month, or of its trial"}. The account's grants stay.`,
+  says: `The subscription of ${account} to ${subscription.plan} ends ${values.when ? whenInWords(values) : "at the end of its term, or of its trial"}. The account's grants stay.`,
   notes: [ofStripe(subscription)],
   work: () => changing("POST", "/v1/subscriptions/cancel", { account, plan: subscription.plan, when: whenOf(values, billing.time_zone ?? "UTC") }),
   isFinal: false,
-}), whenFields("at the end of the month or trial"));
+}), whenFields("at the end of the term or trial"));
 
+const seatsForm = (account, subscription, billing) => asking([], "Change the quantity", async (values) => ({
+  says: `${account} gets ${planInWords({ ...subscription, quantity: Number(values.quantity) })}, ${values.when ? whenInWords(values) : "now, or at the term's end if it is a downgrade"}. A trial and other scheduled changes stay.`,
+  notes: [`For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`, ofStripe(subscription)],
+  work: () => changing("POST", "/v1/subscriptions/change",
+    { account, plan: subscription.plan, quantity: Number(values.quantity), when: whenOf(values, billing.time_zone ?? "UTC"), first_month: values.first_month }),
+  isFinal: false,
+}), input("quantity", "Quantity: seats or add-ons", { type: "number", min: 1, required: true, value: subscription.quantity }), whenFields("now, unless a downgrade"),
+input("first_month", "In the month of the change", { options: FIRST_MONTH.filter(([value]) => value !== "new") }));
+
+function pauseForm(account, subscription, billing) {
+  const [action, title, verb] = subscription.state === "paused" ? ["resume", "Resume the subscription", "resumes"] : ["pause", "Pause the subscription", "pauses"];
+  return asking([], title, async (values) => ({
+    says: `The subscription of ${account} to ${subscription.plan} ${verb} ${values.when ? whenInWords(values) : "now"}. It keeps its version, quantity, exceptions and rollover.`,
+    notes: [action === "pause" && "The default plan holds during the pause.", ofStripe(subscription)],
+    work: () => changing("POST", `/v1/subscriptions/${action}`, { account, plan: subscription.plan, when: whenOf(values, billing.time_zone ?? "UTC") }),
+    isFinal: false,
+  }), whenFields("now"));
+}
+
+/** Withdraws the scheduled changes; where there are none, the end of a contract. */
 async function withdraw(account, known) {
-  const { subscriptions } = await changing("POST", "/v1/subscriptions/withdraw", { account, plan: known.plan });
   const scheduled = ({ plan, state, next, ends_at: end }) => JSON.stringify([plan, state, next, end]);
-  if (subscriptions.some((one) => scheduled(one) === scheduled(known))) throw new Error("the end of a trial and a migration can't be withdrawn");
+  const isKnown = async () => (await subscriptionsOf(account, { withPaused: true })).some((one) => scheduled(one) === scheduled(known));
+  for (const kind of known.ends_at ? [undefined, "end"] : [undefined]) {
+    await changing("POST", "/v1/subscriptions/withdraw", { account, plan: known.plan, kind });
+    if (!await isKnown()) return;
+  }
+  throw new Error("the end of a trial and a migration can't be withdrawn");
 }
 
 async function billingForm(account) {
@@ -128,6 +157,8 @@ function billingInWords(billing) {
   return `Billing months start on ${present}${later === present ? "" : `; after this month on ${later}`}. This month ends on ${timeIn(billing)(billing.period.end)}.`;
 }
 
+const pauseOf = ({ state }) => (state === "paused" ? "Resume" : "Pause");
+
 const included = ({ allowances, overrides }) => h("div", {}, Object.entries(allowances).map(([code, one]) =>
   h("div", {}, `${code}: ${amountOf(one)} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), [conditionsOf(one), ...capLines(one)].map((line) => h("small", {}, line)))));
 
@@ -135,12 +166,14 @@ const included = ({ allowances, overrides }) => h("div", {}, Object.entries(allo
 export async function subscriptionSection(account, features) {
   const [mayChange, place] = [await may("credit", { account, isOfPlans: true }), h("div", { class: "opened" })];
   const section = live("Subscriptions", async () => {
-    const [subscriptions, billing] = await Promise.all([subscriptionsOf(account).catch(ifForbidden(null)), billingOf(account)]);
+    const [subscriptions, billing] = await Promise.all([subscriptionsOf(account, { withPaused: true }).catch(ifForbidden(null)), billingOf(account)]);
     const actions = (one) => mayChange && one.state !== "default" && h("span", { class: "row" },
       (one.next || one.state === "scheduled") && sure("Withdraw the change", () => withdraw(account, one)),
+      opening("Quantity", place, `Change the quantity of ${one.plan}`, () => seatsForm(account, one, billing)),
+      one.state !== "scheduled" && opening(pauseOf(one), place, `${pauseOf(one)} ${one.plan}`, () => pauseForm(account, one, billing)),
       opening("Cancel", place, `Cancel ${one.plan}`, () => cancelForm(account, one, billing)));
     const rows = (subscriptions ?? []).map((one) => [
-      h("span", {}, link(["plans", one.plan], one.plan), [one.kind === "add_on" && "add-on", `version ${one.version}`, `quantity ${one.quantity}`].map((text) => text && h("small", {}, text))),
+      h("span", {}, link(["plans", one.plan], one.plan), [one.kind === "add_on" && "add-on", `version ${one.version}`, `quantity ${one.quantity}`, termInWords(one, timeIn(billing))].map((text) => text && h("small", {}, text))),
       h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, billing.time_zone ?? "UTC")}`)),
       included(one), scheduleOf(one, timeIn(billing)) || "–", actions(one)]);
     return [table([["plan", false], ["state", false], ["includes", false], ["scheduled", false], ["", false]], rows, subscriptions ? "No subscriptions." : "The key doesn't cover subscriptions."),

@@ -54,14 +54,21 @@ export const allowanceChanges = (before, after) => [...differences(byFeature(bef
 /** Returns the plan, the version and the quantity of a subscription or of a bill's line. */
 export const planInWords = ({ plan, version, quantity }) => `${plan}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;
 
-/** Returns the sentences about a subscription's start, its trial and its next change. `timeOf` says an instant. */
+/** Returns the sentences about a subscription's start, its trial, its pause and its next change. `timeOf` says an instant. */
 export function scheduleOf({ plan, version, quantity, state, started_at: start, trial_ends_at: trialEnd, ends_at: end, next }, timeOf) {
   const isChange = next?.plan && (next.plan !== plan || next.version !== version || next.quantity !== quantity);
   const isTrialOnly = end && end === trialEnd;
   return [
     state === "scheduled" && `Starts on ${timeOf(start)}.`,
     trialEnd && `${isTrialOnly ? "Ends with the trial" : "The trial ends"} on ${timeOf(trialEnd)}.`,
+    state === "paused" && (next?.plan ? `Resumes on ${timeOf(next.at)}.` : "Paused."),
+    next && !next.plan && next.at !== end && `Pauses on ${timeOf(next.at)}.`,
     isChange && `Changes to ${planInWords(next)}, on ${timeOf(next.at)}.`,
     end && !isTrialOnly && !(isChange && next.at === end) && `Ends on ${timeOf(end)}.`,
   ].filter(Boolean).join(" ");
 }
+
+export const TERMS = [["month", "a month"], ["year", "a year"]];
+
+/** Returns the words for a paid term; nothing if it is the account's billing month. */
+export const termInWords = ({ state, term, anchor, term_ends_at: end }, timeOf) => (end && state !== "trial" && (anchor || term === "year") ? `${term}ly term until ${timeOf(end)}` : "");

@@ -5,10 +5,10 @@ import { allowancesEditor } from "./editors.js";
 import { address } from "./elements.js";
 import { listOf, many } from "./format.js";
 import { asking, changing, group, input, shownIf } from "./parts.js";
-import { allowanceChanges, capLines, differences, termsOf } from "./terms.js";
+import { TERMS, allowanceChanges, capLines, differences, termsOf } from "./terms.js";
 
 export const KINDS = [["base", "base plan"], ["add_on", "add-on"], ["pack", "credit pack"]];
-const WHEN = [["", "now, but a smaller allowance at the month's end"], ["now", "now"], ["month_end", "at the end of each account's month"]];
+const WHEN = [["", "now, but a smaller allowance at the term's end"], ["now", "now"], ["month_end", "at the end of each account's month"]];
 
 /** Returns the number of subscribers of each plan's versions, as a function of the plan's code. */
 export async function subscriberCounts() {
@@ -21,7 +21,7 @@ export const totalOf = (counts) => Object.values(counts).reduce((all, count) => 
 
 const settingsOf = (plan) => plan && new Map([
   ["Name", plan.name], ["Description", plan.description], ["Group", plan.group], ["Default for", plan.default && "all accounts without a subscription"],
-  ["Stripe prices", plan.stripe_prices.join(", ")], ["Credits expire after", plan.valid_days && many(plan.valid_days, "day")],
+  ["Term", plan.term === "year" && "a year"], ["Stripe prices", plan.stripe_prices.join(", ")], ["Credits expire after", plan.valid_days && many(plan.valid_days, "day")],
 ].filter(([, words]) => words));
 
 /** Returns a line for each difference between two versions of a plan; without `before`, for each setting. */
@@ -32,11 +32,11 @@ export function planForm(features, known) {
   const allowances = allowancesEditor(features, known?.features ?? {}, "nothing");
   const ofKind = (kinds, ...fields) => shownIf((valueOf) => kinds.includes(valueOf("kind")), fields);
   return asking([], known ? "Change the plan" : "Create the plan", async (values) => {
-    const { code = known.code, kind = known.kind, group: ofGroup = known?.group, name, description, prices, days } = values;
+    const { code = known.code, kind = known.kind, group: ofGroup = known?.group, name, description, prices, days, term } = values;
     if (!known && (await allPlans()).some((one) => one.code === code)) throw new Error(`there is a plan ${code} already`);
     const path = pathOf("plans", code);
     const wanted = {
-      code, kind, group: ofGroup, name, description, default: Boolean(values.default), features: allowances.read(values), stripe_prices: listOf(prices), valid_days: days ? Number(days) : null, version: known?.version,
+      code, kind, group: ofGroup, name, description, term, default: Boolean(values.default), features: allowances.read(values), stripe_prices: listOf(prices), valid_days: days ? Number(days) : null, version: known?.version,
     };
     const [plan, countsOf] = await Promise.all([ask(`${path}/preview`, {}, { method: "POST", document: wanted }), subscriberCounts()]);
     if (plan.version === known?.version) throw new Error("the form has no changes");
@@ -60,6 +60,7 @@ export function planForm(features, known) {
     input("description", "Description", { value: known?.description }),
     input("kind", "Kind", { options: KINDS, value: known?.kind, disabled: Boolean(known) }),
     ofKind(["base", "add_on"], input("group", "Group: its plans replace each other", { value: known?.group, disabled: Boolean(known), placeholder: "none" })),
+    ofKind(["base", "add_on"], input("term", "One payment covers", { options: TERMS, value: known?.term })),
     ofKind(["pack"], input("days", "Days until the credits expire", { type: "number", min: 1, value: known?.valid_days, placeholder: "never" })),
     input("prices", "Stripe prices, comma-separated", { value: known?.stripe_prices.join(", ") }),
     ofKind(["base"], input("default", "The default for accounts without a subscription", { type: "checkbox", checked: known?.default }))),
@@ -82,7 +83,7 @@ export async function migrationForm(code) {
     if (!found.accounts) throw new Error(`no subscriber is left to migrate to version ${found.version}`);
     return {
       says: `${many(found.accounts, "account")} will move to version ${found.version}. Usage, rollover, quantities and exceptions stay.`,
-      notes: [...byVersion(found.at_once, "immediately"), ...byVersion(found.scheduled, "later, mostly at the month's end"),
+      notes: [...byVersion(found.at_once, "immediately"), ...byVersion(found.scheduled, "later, mostly at the term's end"),
         ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${withCaps(one.before)} → ${withCaps(one.after)}`)],
       work: () => changing("POST", path, { ...request, version: found.version }),
       done: (result) => `Migrated ${many(totalOf(result.at_once), "account")}, and scheduled ${many(totalOf(result.scheduled), "account")}.`,

@@ -47,10 +47,14 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "subscriptions create": [
         "acme pro",
         "acme team --quantity 12 --first-month prorated",
+        "acme pro --term year --anchor 2026-03-10T14:00:00Z",
         "acme pro --trial-days 14 --override api=100000/month",
     ],
+    "subscriptions change": ["acme team --quantity 15 --first-month prorated"],
+    "subscriptions pause": ["acme", "acme pro --when term_end"],
+    "subscriptions resume": ["acme"],
     "subscriptions cancel": ["acme", "acme pro --when now"],
-    "subscriptions withdraw": ["acme"],
+    "subscriptions withdraw": ["acme", "acme pro --kind cancellation"],
     "subscriptions list": ["acme"],
     "subscriptions stripe-stand-in": [""],
     "grants create": [

@@ -55,6 +55,11 @@ _DEFINITION = (
     click.option("--group", default="", help="Plans of one kind and group replace each other."),
     click.option("--default", is_flag=True, help="The plan holds for every account without a subscription."),
     click.option(
+        "--term",
+        type=click.Choice(("month", "year")),
+        help="What one payment covers. Cancellations and downgrades wait for its end. [default: unchanged, or month]",
+    ),
+    click.option(
         "--stripe-price",
         "stripe_prices",
         multiple=True,
@@ -134,13 +139,13 @@ def _report(options: Options, plan: Plan, decimals: Decimals, text: str) -> None
 @plans.command()
 @_with_definition
 @client_command
-async def create(options: Options, **definition: Any) -> None:
+async def create(options: Options, term: str | None, **definition: Any) -> None:
     """Create the plan CODE."""
     from tallymark import AlreadyExistsError
 
     async with connected(options) as client:
         decimals = await feature_decimals(client)
-        plan = _defined(decimals, {}, **definition)
+        plan = _defined(decimals, {}, term=term or "month", **definition)
         try:
             plan, text = await client.plans.create(plan), f"created plan {plan.code}"
         except AlreadyExistsError as error:
@@ -157,16 +162,18 @@ async def create(options: Options, **definition: Any) -> None:
     "--remove-cap", "removed_caps", multiple=True, metavar="FEATURE/CODE", help="Remove this cap; repeatable."
 )
 @client_command
-async def update(options: Options, **definition: Any) -> None:
+async def update(options: Options, term: str | None, **definition: Any) -> None:
     """Replace the whole definition of the plan CODE with a new version.
 
     Subscribers keep their version until you migrate them. Accounts on the default plan get the new version immediately.
-    The plan keeps its caps, unless --cap replaces one with the same code or --remove-cap names it.
+    The plan keeps its term without --term, and its caps, unless --cap replaces one with the same code or --remove-cap names it.
     """
     async with connected(options) as client:
         decimals = await feature_decimals(client)
         before = await client.plans.get(definition["code"])
-        plan = await client.plans.update(_defined(decimals, before.features, **definition))
+        plan = await client.plans.update(
+            _defined(decimals, before.features, term=term or before.term, **definition)
+        )
         counts = (await client.plans.subscriber_counts()).get(plan.code, {})
     text = f"updated plan {plan.code} to version {plan.version}"
     if plan.version == before.version:
@@ -177,7 +184,12 @@ async def update(options: Options, **definition: Any) -> None:
 
 
 def _kind(plan: Plan) -> str:
-    return plan.kind + ", default" * plan.default + f", group {plan.group}" * bool(plan.group)
+    return (
+        plan.kind
+        + ", default" * plan.default
+        + ", yearly" * (plan.term == "year")
+        + f", group {plan.group}" * bool(plan.group)
+    )
 
 
 @plans.command("list")
@@ -319,7 +331,7 @@ async def subscribers(options: Options, code: str | None, limit: int | None) -> 
 @click.option(
     "--when",
     type=click.Choice(("now", "month_end")),
-    help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each account's month]",
+    help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each account's term]",
 )
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
