@@ -134,7 +134,8 @@ class Erasures:
             sender = decode_value(Sender, item)
             accounts = self._renamed(sender.accounts, erased.intersection(sender.account_ids))
             key = state_key(item.key[len(SENDERS) :].decode())
-            state = State(heard_ns=state_in(await self._coordinator.get(key)).heard_ns)
+            known = state_in(await self._coordinator.get(key))
+            state = State(heard_ns=known.heard_ns, invoices_ns=known.invoices_ns)
             value = msgspec.msgpack.encode(msgspec.structs.replace(sender, accounts=accounts))
             await self._change(
                 [unchanged(item)], [Put(item.key, value), Put(key, msgspec.msgpack.encode(state))]

@@ -5,6 +5,7 @@ import datetime as dt
 import time
 
 import pytest
+from aiohttp import web
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
 from tallymark_node import dev
@@ -286,3 +287,34 @@ async def test_a_sender_of_adjustments_reports_only_payable_overage(shop):
     await shop.client.subscribe("acme", "metered", when=moment("02-01T00:00"))
     await shop.at("02-07T00:00")
     assert (reported(shop, "late"), await open_overage(shop)) == (57, 0)
+
+
+async def test_a_report_that_arrived_in_time_is_not_listed_when_its_lost_response_is_made_up_for(shop):
+    async def fail(request):
+        if request.method == "POST":
+            raise web.HTTPInternalServerError
+
+    await shop.subscribe("acme")
+    await shop.at("02-05T14:30")
+    await shop.use(8)
+    shop.stand_in.on_response = fail
+    await shop.at("02-05T17:00")
+    shop.stand_in.on_response = None
+    await shop.at("02-05T21:00")
+    await shop.restart()
+    await shop.at("02-05T23:00")
+    assert (shop.invoiced(), await shop.listed()) == ([8], {})
+
+
+async def test_the_list_of_an_erased_account_keeps_its_amount(shop):
+    subscription = await shop.subscribe("acme")
+    await shop.use(20)
+    await shop.at("01-06T00:00")
+    shop.stripe.cancel(subscription)
+    await shop.at("01-07T00:00")
+    await shop.client.accounts.erase("acme")
+    await shop.restart()
+    await shop.at("01-08T00:00")
+    sender = await shop.sender()
+    assert (sender.uninvoiced.amount, sender.last_error) == (20, "")
+    assert "acme" not in repr(sender)

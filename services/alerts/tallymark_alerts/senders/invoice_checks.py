@@ -140,7 +140,7 @@ class InvoiceChecks:
         periods = self._periods.of(plan.customer, self._meter.id)
         if periods is None or not self._meter.id:
             return None
-        reason = reason_of(periods, time_ns=plan.usage_ns, sent_ns=sent_ns)
+        reason = reason_of(periods, time_ns=plan.usage_ns, sent_ns=plan.arrival_ns(sent_ns))
         # Other usage than overage is free without a price, as on a free plan.
         is_due = self._is_overage and self._periods.has_events and plan.usage_ns < self._periods.polled_ns
         return None if reason is Reason.NO_PRICE and not is_due else reason

@@ -154,6 +154,7 @@ class Answer(NamedTuple):
     may_be_taken: bool = False  # whether the endpoint may have the report all the same
     # Whether only this customer can't be reported now: another call concerns the customer.
     is_busy: bool = False
+    is_repeat: bool = False  # whether the endpoint says that it has the report from an earlier attempt
 
 
 class Report(NamedTuple):

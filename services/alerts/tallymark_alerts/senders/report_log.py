@@ -34,6 +34,7 @@ STEP: Final = "step"  # the report log's dimension
 # Further properties.
 END: Final = "end"  # of an hour, in seconds
 TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last second of the hour
+# A step `sent` has `TIME` if an earlier run's attempt has arrived: it is that of the plan.
 CUSTOMER: Final = "customer"  # whom the report named; in a rejection: whom Stripe doesn't know
 PAYER: Final = "payer"  # the account that the report named: its number, or "own"
 CAUSE: Final = "cause"  # why a report was rejected
@@ -93,6 +94,7 @@ class PlannedReport(NamedTuple):
     customer: str = ""  # of Stripe, whom all attempts name; "" in report logs of earlier releases
     time_ns: int = 0  # that the endpoint gets; 0: the last second of the hour
     payer: int | None = None  # the account that all attempts name; None in report logs of earlier releases
+    is_repeat: bool = False  # whether a later run has found that the endpoint had the report already
 
     @property
     def key(self) -> str:
@@ -103,6 +105,10 @@ class PlannedReport(NamedTuple):
     def usage_ns(self) -> int:
         """The time that the endpoint gets."""
         return self.time_ns or self.hour.end_ns - SECOND_NS
+
+    def arrival_ns(self, sent_ns: int) -> int:
+        """Return when the endpoint got the report, given when it was known to have it."""
+        return self.stored_ns if self.is_repeat else sent_ns
 
     @property
     def named_id(self) -> int:
@@ -180,6 +186,8 @@ def event_of(
         properties |= {key: text for key, text in said.items() if text}
     elif step is Step.SENT or is_end:
         suffix = "/end"
+        if plan.is_repeat:
+            properties[TIME] = str(plan.stored_ns // SECOND_NS)
     elif step is not Step.PLANNED:
         suffix = "/again"
     else:
@@ -246,7 +254,8 @@ def filed_in(entries: Iterable[tuple[object, Event, int]]) -> list[Filed]:
         elif step == Step.WITHDRAWN:
             filed = filed._replace(fate=Fate.GONE)
         elif step == Step.SENT and filed.fate is Fate.OPEN:
-            filed = filed._replace(fate=Fate.SENT, sent_ns=stored_ns)
+            plan = filed.plan._replace(is_repeat=TIME in event.properties)
+            filed = Filed(plan, Fate.SENT, stored_ns)
         found[key] = filed
     return sorted(found.values(), key=lambda one: (one.plan.hour.start_ns, one.plan.number))
 

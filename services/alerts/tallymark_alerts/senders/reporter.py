@@ -514,6 +514,7 @@ class Reporter:
             await take_back(self._usage, Filed(plan, Fate.OPEN), Refusal(answer.error, plan.customer))
         if answer.verdict is not Verdict.TAKEN:
             return False
+        plan = plan._replace(is_repeat=answer.is_repeat)
         self.tally.sent(plan)
         await self._feedback.note_sent([plan], self._clock.now_ns())
         await self._usage.write([(plan, Step.SENT)])

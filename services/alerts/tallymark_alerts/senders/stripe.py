@@ -74,7 +74,7 @@ def answer(status: int, body: bytes) -> Answer:
     message = (error.message or "").strip()
     said = f"Stripe answered {status}{': ' if message else ''}{message}"
     if status == 400 and (error.code == _KNOWN_CODE or message.lower().startswith(_KNOWN)):
-        return Answer(Verdict.TAKEN)
+        return Answer(Verdict.TAKEN, is_repeat=True)
     if status == 429:
         return Answer(Verdict.LATER, said, is_busy=error.code == _BUSY_CODE)
     if status in {401, 403, 404} or 300 <= status < 400:
