@@ -12,7 +12,7 @@ class StripeConfig(msgspec.Struct, frozen=True, kw_only=True):
     webhook_secret: str
     url: str
     keeps_past_due: bool  # whether an account keeps its plan while Stripe retries a payment
-    compare_interval_s: float
+    compare_interval_s: float  # 0: as often as the budget of reads allows
 
 
 class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):

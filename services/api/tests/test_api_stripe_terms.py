@@ -7,8 +7,8 @@ import pytest
 
 from tallymark import InvalidRequestError, Plan
 from tallymark_api.stripe.objects import AnchorConfig, Page, Price, Recurring, Subscription, SubscriptionItem
-from tallymark_api.stripe.signals import subjects_of
-from tallymark_api.stripe.terms import Terms, target_of
+from tallymark_api.stripe.signals import event_in, subjects_of
+from tallymark_api.stripe.terms import Rules, target_of
 
 PLANS = {
     "price_pro": Plan("pro"),
@@ -31,15 +31,22 @@ def item(price="price_pro", quantity=1, *, key=None, end="2027-03-05", interval=
     )
 
 
-def subscription(*items, created=0, status="active", anchor="2027-01-05", at_period_end=False, **fields):
+def subscription(
+    *items, created=0, status="active", anchor="2027-01-05", at_period_end=False, of=1, **fields
+):
     page = Page(list(items or [item()]), has_more=False)
     return Subscription(
-        f"sub_{created}", "cus_1", created, status, page, seconds(anchor), at_period_end, **fields
+        f"sub_{created}", f"cus_{of}", created, status, page, seconds(anchor), at_period_end, **fields
     )
 
 
 def target(*subscriptions, keeps_past_due=True):
-    return target_of(subscriptions, PLANS, NOW, keeps_past_due=keeps_past_due)
+    return target_of(subscriptions, NOW, Rules(PLANS, keeps_past_due, payers=["cus_1", "cus_2"]))
+
+
+def base(*subscriptions, **rules):
+    """Return the terms of the base plan."""
+    return target(*subscriptions, **rules).terms.get(Plan("pro").group)
 
 
 @pytest.mark.parametrize(
@@ -54,40 +61,33 @@ def target(*subscriptions, keeps_past_due=True):
         ("2027-01-05", "2027-02-16", "week", None, None),
     ],
 )
-def test_the_billing_day_survives_short_months(anchor, end, interval, config, day):
-    cycle = target(
+def test_the_anchor_survives_short_months(anchor, end, interval, config, day):
+    cycle = base(
         subscription(item(end=end, interval=interval), anchor=anchor, billing_cycle_anchor_config=config)
     ).cycle
-    assert (cycle and cycle.day) == day
-
-
-def test_a_period_that_a_cancellation_cuts_short_keeps_the_billing_day():
-    assert target(subscription(item(end="2027-02-20"), cancel_at=seconds("2027-02-20"))).cycle.day == 5
-
-
-def test_only_paid_subscriptions_and_trials_give_a_plan():
-    states = (
-        "active",
-        "trialing",
-        "past_due",
-        "unpaid",
-        "paused",
-        "incomplete",
-        "incomplete_expired",
-        "canceled",
+    assert (cycle and dt.datetime.fromtimestamp(cycle.anchor_s, dt.UTC).strftime("%d %H")) == (
+        day and f"{day} 15"
     )
-    assert [one for one in states if target(subscription(status=one)).plans] == [
-        "active",
-        "trialing",
-        "past_due",
-    ]
-    assert not target(subscription(status="past_due"), keeps_past_due=False).plans
+
+
+def test_a_period_that_a_cancellation_or_a_trial_ends_keeps_the_anchor():
+    for cause in ("cancel_at", "trial_end"):
+        cut_short = subscription(item(end="2027-02-20"), **{cause: seconds("2027-02-20")})
+        assert base(cut_short).cycle == (seconds("2027-01-05"), "month")
+
+
+def test_a_status_gives_a_plan_or_pauses_it():
+    live, paused, ended = ("active", "trialing", "past_due"), ("unpaid", "paused"), ("incomplete", "canceled")
+    assert not any(base(subscription(status=one)).is_paused for one in live)
+    assert all(base(subscription(status=one)).is_paused for one in paused)
+    assert not any(base(subscription(status=one)) for one in (*ended, "incomplete_expired"))
+    assert base(subscription(status="past_due"), keeps_past_due=False).is_paused
 
 
 def test_times_that_have_passed_hold_though_stripe_is_behind():
-    assert target(subscription(status="trialing", trial_end=NOW)).plans == {"pro": Terms(1, None, None)}
-    assert not target(subscription(cancel_at=NOW)).plans
-    assert target(subscription(at_period_end=True)).plans["pro"].ends_at.timestamp() == seconds("2027-03-05")
+    assert base(subscription(status="trialing", trial_end=NOW)).trial_end_s is None
+    assert not base(subscription(cancel_at=NOW))
+    assert base(subscription(at_period_end=True)).end_s == seconds("2027-03-05")
 
 
 def test_quantities_add_up_and_metered_prices_have_none():
@@ -96,21 +96,39 @@ def test_quantities_add_up_and_metered_prices_have_none():
         subscription(item(quantity=3), *metered, item("price_extra", 2)),
         subscription(item("price_extra", 5), created=1),
     )
-    assert ({code: terms.quantity for code, terms in found.plans.items()}, found.mismatches) == (
+    assert ({one.plan: one.quantity for one in found.terms.values()}, found.mismatches) == (
         {"pro": 3, "extra": 7},
         [],
     )
-    assert not target(subscription(item(quantity=0))).plans
+    assert not base(subscription(item(quantity=0)))
 
 
 def test_the_newest_plan_of_a_group_holds():
     found = target(subscription(item("price_9", key="team_monthly"), created=2), subscription(created=1))
-    assert (list(found.plans), [one.cause for one in found.mismatches]) == (["team"], ["plan_conflict"])
+    assert ([one.plan for one in found.terms.values()], [one.cause for one in found.mismatches]) == (
+        ["team"],
+        ["plan_conflict"],
+    )
+
+
+def test_more_seats_in_a_second_subscription_keep_the_first_periods():
+    found = base(subscription(), subscription(item(end="2027-03-09"), created=1, anchor="2027-02-09"))
+    assert (found.quantity, found.cycle.anchor_s) == (2, seconds("2027-01-05"))
+
+
+def test_a_later_customer_has_its_turn_only_without_a_live_subscription():
+    later = subscription(item("price_9", 4, key="team_monthly"), created=2, of=2)
+    assert [base(subscription(status=one), later).plan for one in ("past_due", "unpaid", "canceled")] == [
+        "pro",
+        "team",
+        "team",
+    ]
+    assert base(subscription(), subscription(item(quantity=4), created=2, of=2)).quantity == 1
 
 
 def test_an_event_signals_only_ids():
     def subjects(kind, **fields):
-        return subjects_of(json.dumps({"type": kind, "data": {"object": fields}}).encode())
+        return subjects_of(event_in(json.dumps({"type": kind, "data": {"object": fields}}).encode()))
 
     assert subjects("checkout.session.completed", id="cs_1", customer="cus_1") == [("checkout", "cs_1")]
     assert subjects("customer.subscription.paused", customer="cus_1") == [("customer", "cus_1")]
@@ -119,4 +137,4 @@ def test_an_event_signals_only_ids():
         subjects("charge.refunded", payment_intent=None) == subjects("invoice.paid", customer="cus_1") == []
     )
     with pytest.raises(InvalidRequestError, match="not a snapshot event"):
-        subjects_of(b'{"type": "v1.billing.meter.no_meter_found"}')
+        event_in(b'{"type": "v1.billing.meter.no_meter_found"}')

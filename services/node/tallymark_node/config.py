@@ -174,15 +174,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     api_brand_logo: str = ""
 
     # --- Stripe
-    # A Stripe key that may read subscriptions, Checkout Sessions, payment intents, charges and refunds. With it, the role `api`
-    # keeps plans and credit packs equal to Stripe's. Empty: off.
+    # A Stripe key that may read events, subscriptions, Checkout Sessions, payment intents, charges and refunds. With it,
+    # the role `api` keeps plans and credit packs equal to Stripe's. Empty: off.
     stripe_key: str = ""
     # The signing secret of the Stripe webhook that points at `/v1/stripe/webhook`.
     stripe_webhook_secret: str = ""
-    # While Stripe retries a failed payment, `keep` leaves the account on its plan, and `end` ends the plan until it is paid.
+    # While Stripe retries a failed payment, `keep` leaves the account on its plan, and `end` pauses the plan until it is paid.
     stripe_past_due: str = "keep"
-    # The time between two comparisons of all customers, which make up for lost events.
-    stripe_compare_interval_s: float = 3_600.0
+    # The time between two comparisons of all customers. 0: as often as 600 reads a month allow, and at least weekly.
+    stripe_compare_interval_s: float = 0.0
     # The address of Stripe's API, or of `tallymark subscriptions stripe-stand-in`.
     stripe_url: str = "https://api.stripe.com"
 
@@ -246,7 +246,7 @@ _BOUNDS: dict[str, tuple[float, float]] = {
     "coalesce_ms": (0.0, 10_000.0),
     "webhook_retry_s": (0.001, 3_600.0),
     "sender_interval_s": (0.01, 3_600.0),
-    "stripe_compare_interval_s": (0.1, 7 * 86_400.0),
+    "stripe_compare_interval_s": (0.0, 7 * 86_400.0),
 }
 
 

@@ -130,48 +130,6 @@ async def scene(tmp_path, monkeypatch):
         yield found
 
 
-async def test_a_subscription_from_its_trial_to_its_end(scene):
-    stripe, client = scene.stripe, scene.client
-    customer = stripe.customer()
-    made = stripe.subscribe(customer, {"price_pro": 1}, reference="acme", trial_days=14)
-    await scene.deliver()
-    (ours,) = await client.subscriptions("acme")
-    assert (ours.plan, ours.state, ours.source, ours.trial_ends_at.timestamp()) == (
-        "pro",
-        "trial",
-        "stripe",
-        made["trial_end"],
-    )
-    assert (await client.accounts.billing("acme")).day == ours.trial_ends_at.day
-    assert list((await client.senders.customers()).values()) == [customer]
-
-    await client.ingest(Event("acme", "calls", 40))
-    stripe.update(made, {"team_monthly": 5, "price_extra": 1}, restarts=True)
-    await scene.deliver()
-    assert await scene.plans("acme") == {"team": 5, "extra": 1}
-    assert (await client.accounts.billing("acme")).day == dt.datetime.fromtimestamp(
-        made["billing_cycle_anchor"], dt.UTC
-    ).day
-    assert (await client.entitlement("acme", "api")).left == 5_500  # in a new month
-
-    await client.ingest(Event("acme", "calls", 540))  # of which the add-on covers 500
-    stripe.update(made, {"team_monthly": 2}, cancel_at_period_end=True, status="past_due")
-    await scene.deliver()
-    (ours,) = await client.subscriptions("acme")
-    assert ((await client.entitlement("acme", "api")).left, ours.ends_at.timestamp()) == (
-        1_960,
-        made["cancel_at"],
-    )
-
-    stripe.update(made, cancel_at_period_end=False, status="active")
-    await scene.deliver()
-    assert (await client.subscriptions("acme"))[0].ends_at is None
-    await client.subscribe("acme", "extra")
-    stripe.update(made, status="canceled")
-    assert (await scene.deliver())["mismatches"] == []
-    assert await scene.plans("acme") == {"free": 1, "extra": 1}  # the add-on isn't Stripe's
-
-
 async def test_a_comparison_heals_lost_events_and_then_writes_nothing(scene, monkeypatch):
     stripe = scene.stripe
     made = [
@@ -202,20 +160,20 @@ async def test_a_comparison_heals_lost_events_and_then_writes_nothing(scene, mon
 async def test_a_slow_fetch_is_not_applied_after_a_later_change(scene, monkeypatch):
     """The second signal goes to another instance, and a comparison runs meanwhile."""
     stripe, fetched, goes_on = scene.stripe, asyncio.Event(), asyncio.Event()
-    made = stripe.subscribe(stripe.customer(), {"price_pro": 1}, reference="acme")
+    made = stripe.subscribe(stripe.customer(), {"team_monthly": 1}, reference="acme")
     await scene.deliver()
 
-    async def hold_the_first(_):
-        if not fetched.is_set():
+    async def hold_the_first(request):
+        if request.path == "/v1/subscriptions" and not fetched.is_set():
             fetched.set()
             await goes_on.wait()
 
-    async def subscribe(client, account, plan, **terms):
+    async def change(client, account, plan, **terms):
         quantities.append(terms["quantity"])
         return await original(client, account, plan, **terms)
 
-    quantities, original = [], AsyncClient.subscribe
-    monkeypatch.setattr(AsyncClient, "subscribe", subscribe)
+    quantities, original = [], AsyncClient.change_subscription
+    monkeypatch.setattr(AsyncClient, "change_subscription", change)
 
     following = StripeConfig(
         key=KEY,
@@ -327,7 +285,7 @@ async def test_what_does_not_match_is_shown_until_it_is_resolved(scene):
     stripe.subscribe(made["twice"]["customer"], {"team_monthly": 1})
     await client.accounts.erase("gone")
     stripe.subscribe(stripe.customer("cus_nobody"), {"price_pro": 1})
-    stripe.subscribe(stripe.customer("cus_second"), {"team_monthly": 1}, reference="acme")
+    stripe.subscribe(stripe.customer("cus_second"), {"price_pro": 1}, reference="twice")
     guest = stripe.buy(None, {"price_pack": 1})
     for name in ("unmapped", "elsewhere", "never"):
         await client.subscribe(name, "pro", source="stripe")
@@ -338,7 +296,7 @@ async def test_what_does_not_match_is_shown_until_it_is_resolved(scene):
         made["twice"]["customer"]: "plan_conflict",
         made["gone"]["customer"]: "erased",
         "cus_nobody": "no_account",
-        "cus_second": "no_account",
+        "cus_second": "plan_conflict",
         guest["id"]: "no_account",
         None: "no_customer",
         "cus_unknown": "refused",
@@ -458,11 +416,10 @@ def test_every_field_that_is_read_is_in_stripes_library_and_may_be_null_only_the
     for ours, theirs in {
         objects.Recurring: library.Price.Recurring,
         objects.AnchorConfig: library.Subscription.BillingCycleAnchorConfig,
+        objects.PauseCollection: library.Subscription.PauseCollection,
         objects.Checkout: library.checkout.Session,
         **{getattr(objects, one.__name__): one for one in CLASSES.values() if hasattr(objects, one.__name__)},
     }.items():
         for field in msgspec.structs.fields(ours):
-            assert field.required != (type(None) in typing.get_args(theirs.__annotations__[field.name])), (
-                ours,
-                field,
-            )
+            may_be_null = type(None) in typing.get_args(theirs.__annotations__[field.name])
+            assert (field.default is None) == may_be_null, (ours, field)

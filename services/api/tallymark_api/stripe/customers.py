@@ -1,22 +1,45 @@
-"""Makes the subscriptions and the billing day of one customer's account equal to Stripe's."""
+"""Makes the subscriptions of a customer's accounts equal to Stripe's, each change from Stripe's time."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakValueDictionary
 
-import msgspec
+from msgspec.structs import replace
 
-from tallymark import AsyncClient, Billing
-from tallymark_api.stripe.directory import Directory, no_account
+import tallymark
+from tallymark import AsyncClient, InvalidRequestError
+from tallymark_api.stripe.changes import Change
+from tallymark_api.stripe.directory import Directory
+from tallymark_api.stripe.feed import Feed
+from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Subscription
-from tallymark_api.stripe.records import Mismatch
-from tallymark_api.stripe.terms import SOURCE, Changes, Cycle, Target, changes_of, target_of
-from tallymark_protocol.periods.instants import SECOND_NS, from_ns
+from tallymark_api.stripe.payers import Links
+from tallymark_api.stripe.records import Mismatch, MismatchError
+from tallymark_api.stripe.steps import Step, remaining, replayed, takes_away
+from tallymark_api.stripe.terms import SOURCE, Rules, Target, Terms, state_of, target_of
+from tallymark_protocol.definitions.plans import group_of
+from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 
 if TYPE_CHECKING:
     from tallymark_api.stripe.library import StripeReader
+
+_FETCHES_MAX: Final = 3  # of a customer that keeps changing while it is compared
+_SKEW_S: Final = 2  # that a change waits for our clock to reach Stripe's
+_Ours = dict[str, tallymark.Subscription]  # by group
+
+
+class _History(NamedTuple):
+    """What Stripe says of one customer. The changes were read first, so no change is newer than its subscription."""
+
+    changes: list[Change]
+    subscriptions: Sequence[Subscription]
+
+
+class _OutdatedError(Exception):
+    """A customer has changed since its events were read."""
 
 
 class Customers:
@@ -25,7 +48,11 @@ class Customers:
     Args:
         client: calls the cluster.
         reader: calls Stripe.
-        now_ns: returns the time.
+        directory: has the plans and the mapping.
+        links: says which account a subscription belongs to.
+        feed: has the recent changes.
+        notices: lists the changes that take effect late.
+        now_s: returns the time.
         check_owner: raises UnavailableError unless this instance may write.
         keeps_past_due: whether an account keeps its plan while Stripe retries a payment.
     """
@@ -34,90 +61,292 @@ class Customers:
         self,
         client: AsyncClient,
         reader: StripeReader,
-        now_ns: Callable[[], int],
+        directory: Directory,
+        links: Links,
+        feed: Feed,
+        notices: Notices,
+        now_s: Callable[[], int],
         check_owner: Callable[[], None],
         *,
         keeps_past_due: bool,
     ) -> None:
         self._client = client
         self._reader = reader
-        self._now_ns = now_ns
+        self._directory = directory
+        self._links = links
+        self._feed = feed
+        self._notices = notices
+        self._now_s = now_s
         self._check_owner = check_owner
         self._keeps_past_due = keeps_past_due
-        self._linking = asyncio.Lock()
+        self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by account
 
     async def compare(
-        self, directory: Directory, customer: str, listed: Sequence[Subscription] | None = None
+        self, customer: str, listed: Mapping[str, Sequence[Subscription]] | None = None
     ) -> list[Mismatch]:
-        """Make a customer's account equal, and return what still differs. Raises MismatchError and TallymarkError.
+        """Make a customer's accounts equal, and return what still differs. Raises TallymarkError.
 
-        `listed` are subscriptions from an earlier list. They may be outdated, so they only spare the fetch if nothing differs.
+        `listed` are all customers' subscriptions from an earlier list. They may be outdated, so they only spare the fetch
+        if nothing is to be written.
         """
-        account = await directory.account_of(customer)
-        if listed and account is not None:
-            target = self._target(directory, listed)
-            if not target.mismatches and not any(await self._changes(account, target)):
-                return []
-        fetched = await self._reader.subscriptions(customer)
-        target = self._target(directory, fetched)
-        if account is None:
-            if not target.plans:
-                return target.mismatches
-            account = await directory.link(customer, await self._reference(customer), self._linking)
-        changes = await self._changes(account, target)
-        if changes.cancel and not fetched:
-            # Stripe keeps cancelled subscriptions, so the key or the mapping is of another Stripe account.
-            text = f"the account has the plan {changes.cancel[0]!r} from Stripe, but this customer never had a subscription"
-            return [
-                Mismatch("not_at_stripe", f"{text}: correct its customer, or cancel the plan", "", account)
-            ]
-        await self._apply(account, changes)
-        return [msgspec.structs.replace(one, account_id=account) for one in target.mismatches]
+        if listed is not None and (found := await self._unwritten(customer, listed)) is not None:
+            return found
+        for _ in range(_FETCHES_MAX - 1):
+            try:
+                return await self._compare(customer, may_fetch_again=not self._feed.is_forbidden)
+            except _OutdatedError:
+                continue
+        return await self._compare(customer, may_fetch_again=False)
 
-    def _target(self, directory: Directory, subscriptions: Sequence[Subscription]) -> Target:
-        now_s = self._now_ns() // SECOND_NS
-        return target_of(subscriptions, directory.plans, now_s, keeps_past_due=self._keeps_past_due)
+    async def _unwritten(
+        self, customer: str, listed: Mapping[str, Sequence[Subscription]]
+    ) -> list[Mismatch] | None:
+        """Return a customer's mismatches according to a list; None if it has to be fetched."""
+        accounts, linked = await self._accounts_of(customer), self._links.subscriptions_of(customer)
+        unlinked = [one for one in listed[customer] if one.id not in linked and self._gives_plan(one)]
+        if unlinked and (len(accounts) != 1 or any(one.created >= self._feed.upgraded_s for one in unlinked)):
+            return None
+        found = [] if accounts else self._target(listed[customer]).mismatches
+        for account in accounts:
+            payers = self._payers_of(account, customer)
+            subscriptions = [one for payer in payers for one in listed.get(payer, ())]
+            own = [one for one in subscriptions if one in unlinked or self._belongs(one, account)]
+            target, ours = self._target(own, payers), await self._ours(account)
+            if account in self._directory.erased or remaining(target, ours, self._rules(payers)):
+                return None
+            found += [replace(one, account_id=account) for one in target.mismatches]
+        waits = any(map(self._feed.is_unfollowed, self._feed.changes_of(customer)))
+        return None if waits and not _has_unknown_price(found) else _own(found, customer)
 
-    async def _changes(self, account: int, target: Target) -> Changes:
-        ours = await self._client.subscriptions(account)
-        return changes_of(target, ours, target.cycle and await self._client.accounts.billing(account))
+    async def _compare(self, customer: str, *, may_fetch_again: bool) -> list[Mismatch]:
+        history, found = await self._fetch(customer)
+        accounts, waits = await self._accounts_of(customer), bool(found)
+        if not accounts:
+            found += self._target(history.subscriptions).mismatches
+        for account in accounts:
+            async with self._locks.setdefault(account, asyncio.Lock()):
+                try:
+                    payers = self._payers_of(self._directory.unerased(account), customer)
+                    # With several customers, another one's comparison may have applied a newer fetch meanwhile.
+                    histories = (
+                        {one: (await self._fetch(one))[0] for one in payers}
+                        if payers != [customer]
+                        else {customer: history}
+                    )
+                    found += await self._follow(account, histories, may_fetch_again=may_fetch_again)
+                except MismatchError as error:
+                    found.append(error.mismatch)
+        # The changes keep their times for the day on which the customer has its account, and the price its plan.
+        if not waits and not _has_unknown_price(found):
+            self._feed.mark_followed(history.changes)
+        return _own(found, customer)
 
-    async def _reference(self, customer: str) -> str:
-        for checkout in await self._reader.checkouts({"customer": customer}):
-            if checkout.client_reference_id:
-                return checkout.client_reference_id
-        raise no_account("no account has this customer, and none of its checkouts has a client_reference_id")
+    async def _fetch(self, customer: str) -> tuple[_History, list[Mismatch]]:
+        """Fetch a customer, and link its new subscriptions. Also return the mismatches of those that find no account."""
+        changes = self._feed.changes_of(customer)
+        subscriptions = await self._reader.subscriptions(customer)
+        states = [*(state for one in changes for state in (one.before, one.after) if state), *subscriptions]
+        await self._directory.remember_lookup_keys(states)
+        giving = {one.id for one in states if self._gives_plan(one)}
+        mismatches = await self._links.link(customer, [one for one in subscriptions if one.id in giving])
+        return _History(changes, subscriptions), mismatches
 
-    async def _apply(self, account: int, changes: Changes) -> None:
-        # A first billing day is set together with the subscription, or the first paid bill would begin on the default
-        # plan. Cancellations come last: a new plan replaces the old plan of its group without a gap, which would lose the rollover.
-        first_day = None
-        if changes.cycle is not None:
-            billing = await self._client.accounts.billing(account)
-            if billing is None and changes.subscribe:
-                first_day = changes.cycle.day
-            else:
-                await self._set_cycle(account, billing, changes.cycle)
-        for plan, terms in changes.subscribe.items():
-            self._check_owner()
-            await self._client.subscribe(
-                account,
-                plan,
-                quantity=terms.quantity,
-                when="now",
-                trial_ends_at=terms.trial_ends_at,
-                after_trial="continue" if terms.trial_ends_at else "end",
-                ends_at=terms.ends_at,
-                billing_day=first_day,
-                source=SOURCE,
+    async def _follow(
+        self, account: int, histories: Mapping[str, _History], *, may_fetch_again: bool
+    ) -> list[Mismatch]:
+        """Give an account the changes of its customers, and then their present state. `histories` are by precedence."""
+        payers, now_s = list(histories), self._now_s()
+        own = [
+            one for each in histories.values() for one in each.subscriptions if self._belongs(one, account)
+        ]
+        names, rules = {one.id for one in own}, self._rules(payers)
+        changes = [one for each in histories.values() for one in each.changes if one.after.id in names]
+        changes.sort(key=lambda one: one.time_s)
+        before = await self._ours(account)
+        if not any(one.subscriptions for one in histories.values()):
+            return _never_subscribed(account, before)
+
+        async def apply(steps: list[Step]) -> _Ours:
+            for step in steps:
+                await self._apply(account, step, payers[0])
+            return await self._ours(account) if steps else ours
+
+        def allowed(steps: list[Step]) -> list[Step]:
+            return [one for one in steps if not self._is_outranked(account, one.terms, before)]
+
+        ours, target = before, self._target(own, payers)
+        first = next((index for index, one in enumerate(changes) if self._feed.is_unfollowed(one)), None)
+        if first is not None:
+            ours = await apply(allowed(replayed(own, changes, first, now_s, rules)))
+        if may_fetch_again and _unexplained(allowed(remaining(target, ours, rules))):
+            await self._feed.read()
+            if any(self._feed.changes_of(payer) != one.changes for payer, one in histories.items()):
+                raise _OutdatedError
+        ours = await apply(allowed(remaining(target, ours, rules, uses_own_dates=True)))
+        steps = allowed(remaining(target, ours, rules))
+        await self._list_undated(account, payers, steps, ours)
+        await apply(steps)
+        await self._choose_payer(account, own, rules)
+        text = (
+            "the checkout's plan {!r} would lower a subscription that isn't from Stripe: cancel one of them"
+        )
+        found = target.mismatches + [
+            Mismatch("plan_conflict", text.format(terms.plan), terms.subscription.customer)
+            for terms in target.terms.values()
+            if terms.subscription and self._is_outranked(account, terms, before)
+        ]
+        return [replace(one, account_id=account) for one in found]
+
+    # ------------------------------------------------------------ whose subscriptions
+
+    async def _accounts_of(self, customer: str) -> list[int]:
+        return sorted({*self._links.accounts_of(customer), *await self._directory.accounts_of(customer)})
+
+    def _payers_of(self, account: int, customer: str) -> list[str]:
+        return [one.customer for one in self._links.of(account)] or [customer]
+
+    def _belongs(self, subscription: Subscription, account: int) -> bool:
+        """Return whether a subscription counts for an account. One that gives no plan needs no link."""
+        linked = self._links.subscriptions_of(subscription.customer)
+        return (
+            linked[subscription.id] == account
+            if subscription.id in linked
+            else not self._gives_plan(subscription)
+        )
+
+    def _gives_plan(self, subscription: Subscription) -> bool:
+        return bool(target_of([subscription], subscription.created, self._rules()).terms)
+
+    def _is_outranked(self, account: int, terms: Terms, ours: _Ours) -> bool:
+        """Return whether terms that only a checkout's reference brought would lower a subscription from another source."""
+        plans, subscription = self._directory.by_code, terms.subscription
+        held = ours.get(group_of(plans[terms.plan])) if subscription and terms.plan in plans else None
+        if subscription is None or held is None or held.source == SOURCE or held.state == "trial":
+            return False
+        links = self._links.of(account)
+        if not any(one.is_named and one.customer == subscription.customer for one in links):
+            return False
+        # A later change by hand is undone, as for every subscription of the account's first customer.
+        is_later = (
+            links[0].customer != subscription.customer or held.started_at.timestamp() < subscription.created
+        )
+        return is_later and takes_away(held, plans[held.plan], plans[terms.plan], terms.quantity)
+
+    async def _choose_payer(self, account: int, own: Sequence[Subscription], rules: Rules) -> None:
+        """Map an account to its first customer with a live subscription. A customer that never subscribed stays."""
+        now_s, mapped = self._now_s(), self._directory.customers.get(account, rules.payers[0])
+        live = {one.customer for one in own if state_of(one, now_s, rules) == "live"}
+        payer = next((one for one in rules.payers if one in live), mapped)
+        if payer != mapped and any(one.customer == mapped for one in own):
+            await self._links.remap(account, payer)
+
+    def _rules(self, payers: Sequence[str] = ()) -> Rules:
+        return Rules(self._directory.plans, self._keeps_past_due, self._feed.upgraded_s, payers)
+
+    def _target(self, subscriptions: Sequence[Subscription], payers: Sequence[str] = ()) -> Target:
+        return target_of(subscriptions, self._now_s(), self._rules(payers))
+
+    # ------------------------------------------------------------ the account
+
+    async def _ours(self, account: int) -> _Ours:
+        found = await self._client.subscriptions(account, include_paused=True)
+        if any(one.plan not in self._directory.by_code for one in found):
+            await self._directory.refresh()
+        plans = self._directory.by_code
+        return {
+            group_of(plans[one.plan]): one for one in found if one.state != "default" and one.plan in plans
+        }
+
+    async def _apply(self, account: int, step: Step, customer: str) -> None:
+        """Make a call. If the raw events of its time are gone, it holds from the earliest possible instant."""
+        if step.action != "schedule_end" and 0 < (ahead_s := (step.time_s or 0) - self._now_s()) <= _SKEW_S:
+            await asyncio.sleep(ahead_s)  # or a window would end at the anchor, a moment after the change
+        is_dated = step.time_s is not None and (step.time_s <= self._now_s() or step.action == "schedule_end")
+        when_ns = (step.time_s or 0) * SECOND_NS if is_dated else None  # Stripe's clock may be ahead
+        try:
+            await self._call(account, step, when_ns)
+        except InvalidRequestError as error:
+            earliest_ns = error.details.get("earliest_ns")
+            if when_ns is None or not isinstance(earliest_ns, int):
+                raise
+            await self._call(account, step, earliest_ns)
+            text = (
+                f"the change of the plan {step.terms.plan!r} on {rfc3339(when_ns)} holds from {rfc3339(earliest_ns)}, "
+                "because earlier raw events are gone: check the bills between these times"
             )
-        for plan in changes.cancel:
-            self._check_owner()
-            await self._client.cancel(account, plan, when="now")
+            await self._notices.add(Mismatch("late_change", text, customer, account))
 
-    async def _set_cycle(self, account: int, billing: Billing | None, cycle: Cycle) -> None:
-        """Set the billing day. If Stripe has begun a period during the account's month, a new month begins now."""
-        restarts = billing is not None and cycle.began_at >= billing.period.start.replace(microsecond=0)
+    async def _call(self, account: int, step: Step, when_ns: int | None) -> None:
+        client, terms = self._client, step.terms
         self._check_owner()
-        since = from_ns(self._now_ns()).date() if restarts else None
-        await self._client.accounts.set_billing(account, day=cycle.day, time_zone="UTC", since=since)
+        match step.action:
+            case "subscribe" | "restart" | "end_contract":
+                await self._subscribe(account, step, when_ns)
+            case "seats":
+                when = "now" if when_ns is None else when_ns
+                await client.change_subscription(account, terms.plan, quantity=terms.quantity, when=when)
+            case "pause":
+                await client.pause(account, terms.plan, when=when_ns)
+            case "resume":
+                await client.resume(account, terms.plan, when=when_ns)
+            case "cancel" | "schedule_end":
+                await client.cancel(account, terms.plan, when="now" if when_ns is None else when_ns)
+
+    async def _subscribe(self, account: int, step: Step, when_ns: int | None) -> None:
+        terms = step.terms
+        cycle, trial_end_s = terms.cycle, terms.trial_end_s
+        end_s = terms.end_s if step.action == "end_contract" else None
+        await self._client.subscribe(
+            account,
+            terms.plan,
+            quantity=terms.quantity,
+            when="now" if when_ns is None else when_ns,
+            anchor=cycle and cycle.anchor_s * SECOND_NS,
+            term=cycle and cycle.term,
+            time_zone=cycle and "UTC",
+            first_month="new" if step.action == "restart" else "whole",
+            trial_ends_at=trial_end_s and trial_end_s * SECOND_NS,
+            after_trial="continue" if trial_end_s else "end",
+            ends_at=end_s and end_s * SECOND_NS,
+            source=SOURCE,
+        )
+
+    async def _list_undated(
+        self, account: int, payers: Sequence[str], steps: list[Step], ours: _Ours
+    ) -> None:
+        """List the changes of followed plans that hold from now because Stripe's events are missing."""
+        if any(map(self._feed.lacks_events, payers)):
+            followed = {group for group, one in ours.items() if one.source == SOURCE}
+            for plan in dict.fromkeys(one.terms.plan for one in _unexplained(steps)):
+                if group_of(self._directory.by_code[plan]) in followed:
+                    text = (
+                        f"a change of the plan {plan!r} holds from {rfc3339(self._now_s() * SECOND_NS)}, because no "
+                        "event of Stripe has its time: check the bill"
+                    )
+                    await self._notices.add(Mismatch("late_change", text, payers[0], account))
+
+
+def _own(mismatches: list[Mismatch], customer: str) -> list[Mismatch]:
+    """Return the distinct mismatches of a customer, without those of its accounts' other customers."""
+    return [one for one in dict.fromkeys(mismatches) if one.stripe_id in {"", customer}]
+
+
+def _has_unknown_price(mismatches: list[Mismatch]) -> bool:
+    return any(one.cause == "unknown_price" for one in mismatches)
+
+
+def _unexplained(steps: list[Step]) -> list[Step]:
+    """Return the remaining steps that an event should have caused. A scheduled end has its own time."""
+    return [one for one in steps if one.action not in {"schedule_end", "end_contract"}]
+
+
+def _never_subscribed(account: int, ours: _Ours) -> list[Mismatch]:
+    """Return the mismatches of an account whose customer has no subscription. Stripe keeps the cancelled ones too."""
+    text = "the account has the plan {!r} from Stripe, but this customer never had a subscription"
+    return [
+        Mismatch(
+            "not_at_stripe", f"{text.format(one.plan)}: correct its customer, or cancel the plan", "", account
+        )
+        for one in ours.values()
+        if one.source == SOURCE
+    ]

@@ -1,93 +1,122 @@
-"""Finds the plans of Stripe's prices, and the accounts of its customers. Customers are those of the senders' mapping."""
+"""Finds the plans of Stripe's prices, and the accounts of its customers in the senders' mapping."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from typing import Self
+from collections.abc import Iterable
+
+import msgspec
 
 from tallymark import AsyncClient, NotFoundError
-from tallymark_api.stripe.records import Mismatch
+from tallymark_api import limits
+from tallymark_api.stripe.objects import Subscription
+from tallymark_api.stripe.records import LOOKUP_KEYS, Mismatch, MismatchError
 from tallymark_protocol.model import Plan
+from tallymark_runtime.coordinator import Coordinator
 
 
-class MismatchError(Exception):
-    """A subject can't be made equal."""
-
-    def __init__(self, mismatch: Mismatch) -> None:
-        super().__init__(mismatch.detail)
-        self.mismatch = mismatch
-
-
-def no_account(reason: str) -> MismatchError:
-    """Return the error for a customer or a checkout whose account is unknown."""
-    return MismatchError(
-        Mismatch("no_account", f"{reason}: map the customer with `tallymark senders customers`")
-    )
+def no_account(reason: str) -> Mismatch:
+    """Return the mismatch of a customer or a checkout whose account is unknown."""
+    return Mismatch("no_account", f"{reason}: map the customer with `tallymark senders customers`")
 
 
 class Directory:
-    """The plans, customers and erased accounts as they were read for one round of work.
+    """The plans, customers and erased accounts as they were last read. Its methods raise UnavailableError.
 
     Attributes:
-        plans: by the ids and lookup keys of their prices.
+        plans: by the ids and lookup keys of their prices, and by the ids of prices that have lost their lookup key.
+        by_code: all plans.
         customers: by account.
         erased: the numbers of the erased accounts.
+        turn: held while the mapping is read or changed.
     """
 
-    def __init__(
-        self, client: AsyncClient, plans: list[Plan], customers: dict[int, str], erased: frozenset[int]
-    ) -> None:
-        self.plans = {price: plan for plan in plans for price in plan.stripe_prices}
-        self.customers = customers
-        self.erased = erased
+    def __init__(self, client: AsyncClient, coordinator: Coordinator) -> None:
+        self.plans: dict[str, Plan] = {}
+        self.by_code: dict[str, Plan] = {}
+        self.customers: dict[int, str] = {}
+        self.erased: frozenset[int] = frozenset()
+        self.turn = asyncio.Lock()
         self._client = client
-        self._accounts: defaultdict[str, list[int]] = defaultdict(list)
-        for account, customer in customers.items():
-            self._accounts[customer].append(account)
+        self._coordinator = coordinator
+        self._accounts: dict[str, list[int]] = {}  # by customer
+        self._named: dict[str, Plan] = {}  # by their `stripe_prices`
+        self._lookup_keys: dict[str, str] = {}  # by price, the oldest first
 
-    @classmethod
-    async def read(cls, client: AsyncClient) -> Self:
-        """Read the directory. Raises UnavailableError."""
-        erased = frozenset(one.account_id for one in await client.accounts.erasures())
-        return cls(client, await client.plans.list(), await client.senders.customers(), erased)
+    async def open(self) -> None:
+        """Read the lookup keys that earlier owners have seen."""
+        if stored := await self._coordinator.get(LOOKUP_KEYS):
+            self._lookup_keys = msgspec.msgpack.decode(stored.value, type=dict[str, str])
 
-    async def account_of(self, customer: str) -> int | None:
-        """Return a customer's account; None if it has none. Raises MismatchError if that is erased, or if there are several."""
-        mapped = self._accounts.get(customer, [])
-        if len(mapped) > 1:
-            text = f"{len(mapped)} accounts have this customer: keep one with `tallymark senders customers`"
-            raise MismatchError(Mismatch("no_account", text))
-        if mapped:
-            return self._unerased(mapped[0])
+    async def refresh(self) -> None:
+        """Read the directory again."""
+        async with self.turn:
+            self.erased = frozenset(one.account_id for one in await self._client.accounts.erasures())
+            self.by_code = {plan.code: plan for plan in await self._client.plans.list()}
+            self._named = {price: plan for plan in self.by_code.values() for price in plan.stripe_prices}
+            self._index_plans()
+            await self.refresh_customers()
+
+    async def refresh_customers(self) -> None:
+        """Read the mapping again. The caller holds `turn`."""
+        if (customers := await self._client.senders.customers()) != self.customers:
+            self.customers, self._accounts = customers, {}
+            for account, customer in customers.items():
+                self._accounts.setdefault(customer, []).append(account)
+
+    def prices(self) -> dict[str, str]:
+        """Return the codes of the plans, by their `stripe_prices`."""
+        return {price: plan.code for price, plan in self._named.items()}
+
+    async def remember_lookup_keys(self, subscriptions: Iterable[Subscription]) -> None:
+        """Remember by which lookup keys prices have plans. `transfer_lookup_key` leaves subscribers on a price without one."""
+        seen = {
+            item.price.id: item.price.lookup_key
+            for one in subscriptions
+            for item in one.items.data
+            if item.price.lookup_key and item.price.lookup_key in self._named
+        }
+        if seen.items() <= self._lookup_keys.items():
+            return
+        async with self.turn:
+            known = dict(list((self._lookup_keys | seen).items())[-limits.STRIPE_LOOKUP_KEYS_MAX :])
+            await self._coordinator.put(LOOKUP_KEYS, msgspec.msgpack.encode(known))
+            self._lookup_keys = known
+            self._index_plans()
+
+    def _index_plans(self) -> None:
+        former = {price: self._named[key] for price, key in self._lookup_keys.items() if key in self._named}
+        self.plans = former | self._named
+
+    async def accounts_of(self, customer: str) -> list[int]:
+        """Return the accounts that are mapped to a customer, or else the account that has its id as its name."""
+        if mapped := self._accounts.get(customer):
+            return list(mapped)
         try:
             number = await self._client._registered_number(customer, None)
         except NotFoundError:
-            return None
-        return None if number in self.customers else self._unerased(number)
+            return []
+        return [] if number in self.customers else [number]
+
+    async def number_of(self, reference: str) -> int:
+        """Return the number of the account that a reference would name."""
+        return await self._client.account_number(reference)
 
     async def account_named(self, reference: str) -> int:
         """Return the account that a checkout names, and register its name. Raises MismatchError if the account is erased."""
-        self._unerased(await self._client.account_number(reference))
+        self.unerased(await self.number_of(reference))
         return await self._client.account_number(reference, registers=True)
 
-    async def link(self, customer: str, reference: str, turn: asyncio.Lock) -> int:
-        """Give a customer to the account that its checkout names, and return the account.
+    async def map(self, account: int, customer: str) -> None:
+        """Give an account a customer. The caller holds `turn`."""
+        await self._client.senders.set_customers({account: customer})
+        if former := self.customers.get(account):
+            self._accounts[former].remove(account)
+        self.customers[account] = customer
+        self._accounts.setdefault(customer, []).append(account)
 
-        Raises:
-            MismatchError: the account has another customer. It is never replaced: a buyer can edit a payment link's reference.
-        """
-        account = await self.account_named(reference)
-        async with turn:
-            known = (await self._client.senders.customers()).get(account)
-            known = known or (reference if reference.startswith("cus_") else None)
-            if known not in {None, customer}:
-                raise no_account(f"its checkout names account {account}, which has the customer {known:.100}")
-            await self._client.senders.set_customers({account: customer})
-        self.customers[account], self._accounts[customer] = customer, [account]
-        return account
-
-    def _unerased(self, account: int) -> int:
+    def unerased(self, account: int) -> int:
+        """Return an account. Raises MismatchError if it is erased."""
         if account in self.erased:
             text = "the account was erased: cancel or refund at Stripe"
             raise MismatchError(Mismatch("erased", text, account_id=account))

@@ -14,9 +14,10 @@ from tallymark import AsyncClient
 from tallymark_api import limits
 from tallymark_api.config import StripeConfig
 from tallymark_api.stripe import records
+from tallymark_api.stripe.changes import is_plain_renewal
 from tallymark_api.stripe.owner import Owner, SignalCatalog
-from tallymark_api.stripe.records import Report
-from tallymark_api.stripe.signals import subjects_of
+from tallymark_api.stripe.records import Cursor, Report
+from tallymark_api.stripe.signals import event_in, subjects_of
 from tallymark_protocol.errors import BackpressureError, TallymarkError
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.cluster.records import decode_value
@@ -52,11 +53,12 @@ class StripeFollower:
         self._coordinator = coordinator
         self._clock = clock
         self._signals = SignalCatalog(coordinator)
+        self._owner: Owner | None = None  # while this instance is the owner
         self._task: asyncio.Task[None] | None = None
 
     def start(self, client: AsyncClient) -> None:
-        """Begin to stand for the ownership."""
-        self._task = asyncio.get_running_loop().create_task(self._stand(client))
+        """Begin to campaign for the ownership."""
+        self._task = asyncio.get_running_loop().create_task(self._campaign(client))
 
     async def close(self) -> None:
         """Stop, and hand the ownership over."""
@@ -74,7 +76,12 @@ class StripeFollower:
             BackpressureError, UnavailableError: the signal isn't stored; Stripe sends it again.
         """
         self._reader.check_signature(body, signature)
-        keys = [records.signal_key(subject) for subject in subjects_of(body)]
+        event = event_in(body)
+        if is_plain_renewal(event, upgraded_s=0):
+            stored = await self._coordinator.get(records.CURSOR)
+            if stored and is_plain_renewal(event, decode_value(Cursor, stored).upgraded_s):
+                return
+        keys = [records.signal_key(subject) for subject in subjects_of(event)]
         if keys and len(self._signals) >= limits.STRIPE_SIGNALS_MAX:
             raise BackpressureError("too many of Stripe's events wait: `tallymark check stripe` says why")
         if keys:
@@ -93,11 +100,16 @@ class StripeFollower:
         return Status(report, len(signals) - is_comparing, is_comparing)
 
     async def catch_up(self) -> None:
-        """Wait until no signal waits, or following Stripe fails. The caller bounds the time. Raises UnavailableError."""
+        """Wait until no signal waits and no read of events is due, or following Stripe fails.
+
+        The caller bounds the time. Raises UnavailableError.
+        """
         while (status := await self.status()).waiting and not status.report.error:  # noqa: ASYNC110
             await asyncio.sleep(_CATCH_UP_S)
+        if self._owner is not None:
+            await self._owner.catch_up()
 
-    async def _stand(self, client: AsyncClient) -> None:
+    async def _campaign(self, client: AsyncClient) -> None:
         with suppress(TallymarkError):  # the catalog keeps trying
             await self._signals.start()
         while True:
@@ -120,12 +132,13 @@ class StripeFollower:
             if (
                 await self._coordinator.txn([absent(records.OWNER)], [Put(records.OWNER, b"", lease)])
             ).succeeded:
-                owner = Owner(self._config, client, self._reader, self._signals, keeper, self._clock)
+                self._owner = Owner(self._config, client, self._reader, self._signals, keeper, self._clock)
                 async with asyncio.TaskGroup() as tasks:
-                    work = tasks.create_task(owner.run())
+                    work = tasks.create_task(self._owner.run())
                     _log.warning("stopped following Stripe, as the lease is lost: %s", await keeper.keep())
                     work.cancel()
         finally:
+            self._owner = None
             with suppress(TallymarkError, TimeoutError):  # then the lease runs out
                 async with asyncio.timeout(_POLL_S):
                     await self._coordinator.lease_revoke(lease)

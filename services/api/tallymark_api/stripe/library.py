@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import aiohttp
@@ -16,14 +16,22 @@ import stripe
 
 from tallymark_api import limits
 from tallymark_api.config import StripeConfig
-from tallymark_api.stripe.objects import Checkout, LineItem, Page, Refund, Subscription, SubscriptionItem
+from tallymark_api.stripe.objects import (
+    Checkout,
+    Event,
+    LineItem,
+    Page,
+    Refund,
+    Subscription,
+    SubscriptionItem,
+)
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 
 if TYPE_CHECKING:
-    from stripe.params import RefundListParams, SubscriptionListParams
+    from stripe.params import EventListParams, RefundListParams, SubscriptionListParams
     from stripe.params.checkout import SessionListParams
 
-Listed = TypeVar("Listed", Subscription, SubscriptionItem, Checkout, LineItem, Refund)
+Listed = TypeVar("Listed", Subscription, SubscriptionItem, Checkout, LineItem, Refund, Event)
 Decoded = TypeVar("Decoded")
 
 _PAGE: Final = 100  # Stripe's maximum
@@ -31,15 +39,23 @@ _EXPANDED: Final = ("line_items", "payment_intent.latest_charge")
 _RATE_LIMIT_WAITS_S: Final = (0.5, 1.0, 2.0, 4.0)
 
 
+class _ForbiddenError(UnavailableError):
+    """The key lacks a permission."""
+
+
 class StripeReader:
     """One account at Stripe. `close` it.
 
     Every read raises UnavailableError if it may succeed later, and InvalidRequestError if Stripe refuses it for good.
+
+    Attributes:
+        read_count: the requests so far.
     """
 
     def __init__(self, config: StripeConfig) -> None:
         stripe.enable_telemetry = False  # the library would keep an id in the home folder
         logging.getLogger("stripe").setLevel(logging.WARNING)  # it logs every request
+        self.read_count = 0
         self._config = config
         self._http = stripe.AIOHTTPClient(timeout=limits.STRIPE_REQUEST_SECONDS)
         self._client = stripe.StripeClient(
@@ -80,8 +96,8 @@ class StripeReader:
         return await self._with_all_items(found)
 
     async def checkouts(self, params: SessionListParams) -> list[Checkout]:
-        """Return the complete checkouts that match a filter, the newest first."""
-        asked = {**params, "status": "complete", "expand": [f"data.{name}" for name in _EXPANDED]}
+        """Return the checkouts that match a filter, the newest first."""
+        asked = {**params, "expand": [f"data.{name}" for name in _EXPANDED]}
         found = await self._list("/v1/checkout/sessions", Page[Checkout], asked)
         return [await self._with_all_items(one) for one in found]
 
@@ -90,6 +106,19 @@ class StripeReader:
         params: RefundListParams = {"created": {"gte": since_s}}
         return await self._list("/v1/refunds", Page[Refund], params)
 
+    async def events(
+        self, types: Sequence[str], since_s: int, keep: Callable[[Event], Decoded]
+    ) -> list[Decoded] | None:
+        """Return what `keep` makes of the events of some types from a time on, the oldest first.
+
+        Returns None if the key may not read events, or if Stripe refuses the list for good.
+        """
+        params: EventListParams = {"types": [*types], "created": {"gte": since_s}}
+        try:
+            return [keep(one) async for one in self._each("/v1/events", Page[Event], params)][::-1]
+        except (_ForbiddenError, InvalidRequestError):
+            return None
+
     async def _with_all_items(self, checkout: Checkout) -> Checkout:
         if checkout.line_items is None or not checkout.line_items.has_more:
             return checkout
@@ -97,18 +126,25 @@ class StripeReader:
         return msgspec.structs.replace(checkout, line_items=Page(items, has_more=False))
 
     async def _list(self, path: str, kind: type[Page[Listed]], params: Mapping[str, Any]) -> list[Listed]:
-        found: list[Listed] = []
-        while len(found) < limits.STRIPE_LISTED_MAX:
-            after = {"starting_after": found[-1].id} if found else {}
+        return [one async for one in self._each(path, kind, params)]
+
+    async def _each(
+        self, path: str, kind: type[Page[Listed]], params: Mapping[str, Any]
+    ) -> AsyncIterator[Listed]:
+        after: dict[str, str] = {}
+        for _ in range(limits.STRIPE_LISTED_MAX // _PAGE):
             page = await self._get(path, kind, {**params, **after, "limit": _PAGE})
-            found += page.data
+            for one in page.data:
+                yield one
             if not page.has_more or not page.data:
-                return found
+                return
+            after = {"starting_after": page.data[-1].id}
         raise InvalidRequestError(f"Stripe lists over {limits.STRIPE_LISTED_MAX:,} objects at {path}")
 
     async def _get(self, path: str, kind: type[Decoded], params: Mapping[str, Any]) -> Decoded:
         waits = list(_RATE_LIMIT_WAITS_S)
         while True:
+            self.read_count += 1
             try:
                 response = await self._client.raw_request_async("get", path, **params)
                 return msgspec.json.decode(response.body, type=kind)
@@ -127,5 +163,6 @@ class StripeReader:
         said = " ".join(str(error.user_message).replace(self._config.key, "…").split())
         text = f"Stripe answered {error.http_status}: {said:.300}"
         if error.http_status in {401, 403}:
-            return UnavailableError(f"{text}; check the setting stripe_key")
+            kind = _ForbiddenError if error.http_status == 403 else UnavailableError
+            return kind(f"{text}; check the setting stripe_key")
         return InvalidRequestError(text) if error.http_status in {400, 404} else UnavailableError(text)

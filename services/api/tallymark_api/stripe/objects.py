@@ -6,7 +6,7 @@ https://docs.stripe.com/api/checkout/sessions/object.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -48,12 +48,19 @@ class SubscriptionItem(msgspec.Struct, frozen=True):
     current_period_start: int
     current_period_end: int
     quantity: int | None = None
+    created: int = 0
 
 
 class AnchorConfig(msgspec.Struct, frozen=True):
     """The day on which periods begin, also where the anchor's month is too short for it."""
 
     day_of_month: int
+
+
+class PauseCollection(msgspec.Struct, frozen=True):
+    """What becomes of invoices while their collection is paused."""
+
+    behavior: str
 
 
 class Subscription(msgspec.Struct, frozen=True):
@@ -69,6 +76,13 @@ class Subscription(msgspec.Struct, frozen=True):
     billing_cycle_anchor_config: AnchorConfig | None = None
     cancel_at: int | None = None
     trial_end: int | None = None
+    ended_at: int | None = None
+    pause_collection: PauseCollection | None = None
+
+    @property
+    def period_start(self) -> int:
+        """The latest start of an item's current period."""
+        return max((item.current_period_start for item in self.items.data), default=self.created)
 
 
 class Charge(msgspec.Struct, frozen=True):
@@ -104,6 +118,12 @@ class Checkout(msgspec.Struct, frozen=True):
     client_reference_id: str | None = None
     line_items: Page[LineItem] | None = None
     payment_intent: PaymentIntent | None = None
+    subscription: str | None = None  # the subscription that it began
+
+    @property
+    def prices(self) -> list[Price]:
+        """The prices of the line items."""
+        return [one.price for one in self.line_items.data if one.price] if self.line_items else []
 
     @property
     def _charge(self) -> Charge | None:
@@ -140,3 +160,19 @@ class Refund(msgspec.Struct, frozen=True):
     id: str
     status: str | None = None
     payment_intent: str | None = None
+
+
+class EventData(msgspec.Struct, frozen=True):
+    """An object after an event, and the former values of its changed fields. Both have the event's API version."""
+
+    object: dict[str, Any]
+    previous_attributes: dict[str, Any] | None = None
+
+
+class Event(msgspec.Struct, frozen=True):
+    """A snapshot event."""
+
+    type: str
+    data: EventData
+    id: str = ""
+    created: int = 0

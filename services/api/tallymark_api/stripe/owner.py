@@ -1,4 +1,4 @@
-"""The work of the one instance that talks to Stripe: it fetches the subjects of signals, and compares everything periodically.
+"""The work of the one instance that talks to Stripe: it follows signals and events, and compares everything periodically.
 
 Each subject has a lock, which is held from its fetch to its last write. Two fetches are therefore never applied out of order.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -21,11 +21,14 @@ from tallymark_api import limits
 from tallymark_api.config import StripeConfig
 from tallymark_api.stripe import records
 from tallymark_api.stripe.customers import Customers
-from tallymark_api.stripe.directory import Directory, MismatchError
+from tallymark_api.stripe.directory import Directory
+from tallymark_api.stripe.feed import Feed
+from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Checkout, Subscription
 from tallymark_api.stripe.packs import Packs
-from tallymark_api.stripe.records import COMPARISON, DAY_S, Mismatch, Progress, Report
-from tallymark_api.stripe.signals import CHECKOUT, CUSTOMER, PAYMENT, Subject
+from tallymark_api.stripe.payers import Links
+from tallymark_api.stripe.records import COMPARISON, DAY_S, Mismatch, MismatchError, Progress, Report
+from tallymark_api.stripe.signals import CHECKOUT, CUSTOMER, DISPUTE, LOST_DISPUTE, PAYMENT, Subject
 from tallymark_api.stripe.terms import SOURCE
 from tallymark_protocol.errors import (
     AlreadyExistsError,
@@ -49,11 +52,20 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 _ACCOUNT: Final = "account"  # the kind of subject that has a plan from Stripe, and no customer
 _BATCH: Final = 100  # signals for which the directory is read once
-_AT_ONCE: Final = (
-    4  # subjects, of signals and of a comparison each; Stripe allows 25 requests a second in a sandbox
-)
+# Subjects, of signals and of a comparison each. Stripe allows 25 requests a second in a sandbox.
+_AT_ONCE: Final = 4
 _SIGNAL_RETRY_MAX_S: Final = 10.0
 _COMPARISON_RETRY_MAX_S: Final = 300.0
+_HOUR_S: Final = 3_600
+_DISPUTES: Final = {
+    DISPUTE: "the payment is disputed, and what it bought stays: answer the dispute at Stripe",
+    LOST_DISPUTE: "the dispute is lost: cancel its subscription at Stripe, or lower its checkout's grant",
+}
+_NO_EVENTS: Final = Mismatch(
+    "no_events",
+    "the key may not read events, so a lost webhook takes an hour to make up for, and changes hold from when they are "
+    "seen: give stripe_key the permission to read events",
+)
 
 
 class SignalCatalog(Catalog):
@@ -91,15 +103,29 @@ class Owner:
         self._coordinator = signals.coordinator
         self._lease = lease
         self._clock = clock
+        coordinator, now_s, check = self._coordinator, self._now_s, self._check_lease
+        self._feed = feed = Feed(reader, coordinator, now_s)
+        self._notices = notices = Notices(coordinator, now_s)
+        self._directory = directory = Directory(client, coordinator)
+        self._links = links = Links(reader, directory, feed, coordinator, now_s, check)
         self._customers = Customers(
-            client, reader, clock.now_ns, self._check_lease, keeps_past_due=config.keeps_past_due
+            client,
+            reader,
+            directory,
+            links,
+            feed,
+            notices,
+            now_s,
+            check,
+            keeps_past_due=config.keeps_past_due,
         )
-        self._packs = Packs(client, reader, self._coordinator, clock.now_ns, self._check_lease)
+        self._packs = Packs(client, reader, directory, links, coordinator, clock.now_ns, check)
+        self._is_open = False
+        self._following = asyncio.Lock()  # held from a read of events to their effect
+        self._compared_prices: dict[str, str] | None = None  # the plans' prices at the last comparison
         self._locks: WeakValueDictionary[Subject, asyncio.Lock] = WeakValueDictionary()
         self._mismatches: dict[Subject, list[Mismatch]] = {}
-        self._outdated: set[Subject] = (
-            set()
-        )  # subjects with mismatches that the running comparison hasn't met
+        self._outdated: set[Subject] = set()  # with mismatches that the running comparison hasn't met
         # What the last comparison found settled: checkouts with their refunded amounts, and refunds with their states.
         self._settled: set[tuple[str, object]] = set()
         self._errors: dict[str, str] = {}  # by loop
@@ -112,6 +138,19 @@ class Owner:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._repeat("signals", self._follow_signals, _SIGNAL_RETRY_MAX_S))
             tasks.create_task(self._repeat("comparison", self._compare_and_wait, _COMPARISON_RETRY_MAX_S))
+
+    async def catch_up(self) -> None:
+        """Follow the events if their read is due, for a test clock. The report has a failure."""
+        if not self._feed.wait_s():
+            try:
+                await self._follow([])
+            except TallymarkError as error:
+                self._errors["signals"] = error.message
+                self._signals.signalled.set()
+            await self._publish()
+
+    def _now_s(self) -> int:
+        return self._clock.now_ns() // SECOND_NS
 
     async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], retry_max_s: float) -> None:
         wait_s, wakes = 0.25, self._signals.signalled if name == "signals" else self._signals.asked
@@ -136,6 +175,8 @@ class Owner:
     async def _publish(self) -> None:
         async with self._publishing:
             found = [one for subject in sorted(self._mismatches) for one in self._mismatches[subject]]
+            found = [_NO_EVENTS, *found] if self._feed.is_forbidden else found
+            found += self._notices.listed()
             error = next(iter(self._errors.values()), "")
             report = Report(self._compared_ns, error, len(found), found[: limits.STRIPE_MISMATCHES_MAX])
             if report != self._published:
@@ -164,55 +205,96 @@ class Owner:
         else:
             self._mismatches.pop(subject, None)
 
-    # ------------------------------------------------------------ signals
+    # ------------------------------------------------------------ signals and events
 
     async def _follow_signals(self) -> None:
-        """Fetch the subjects of all waiting signals, or wait for a signal. A subject that fails holds up no other."""
+        """Follow the waiting signals and the new events, and then wait for a signal or the next read of events."""
         self._signals.signalled.clear()
         await self._signals.renew()  # without the signals that were just removed
         waiting = [one for one in self._signals.items() if one.key != COMPARISON]
-        errors: list[TallymarkError] = []
-        for first in range(0, len(waiting), _BATCH):
-            batch, directory = waiting[first : first + _BATCH], await Directory.read(self._client)
-            done: list[KeyValue] = []
-            await _for_each(batch, partial(self._follow_signal, directory, done, errors))
-            await self._publish()
-            await _for_each(done, self._remove)
-            if not done and len(batch) == _BATCH:
-                break  # Stripe or the cluster is down
-        if errors:
-            raise errors[0]
+        if waiting or self._feed.due or not self._feed.wait_s():
+            await self._follow(waiting)
         self._errors.pop("signals", None)
         await self._publish()
-        await self._signals.signalled.wait()
+        await _wait_set(self._signals.signalled, self._feed.wait_s())
 
-    async def _follow_signal(
-        self, directory: Directory, done: list[KeyValue], errors: list[TallymarkError], signal: KeyValue
-    ) -> None:
-        subject = records.subject_in(signal.key)
+    async def _follow(self, signals: list[KeyValue]) -> None:
+        """Read the events, and fetch their subjects and those of some signals. A subject that fails holds up no other."""
+        async with self._following:
+            if not self._is_open:
+                for part in (self._feed, self._notices, self._directory, self._links):
+                    await part.open()
+                self._is_open = True
+            feed, waiting = self._feed, {records.subject_in(one.key): one for one in signals}
+            is_periodic = not feed.wait_s()
+            await feed.read()
+            feed.due |= dict.fromkeys(waiting)
+            if is_periodic:
+                await self._review()
+            failed: dict[Subject, TallymarkError] = {}
+            while batch := [one for one in feed.due if one not in failed][:_BATCH]:
+                await self._directory.refresh()
+                await _for_each(batch, partial(self._follow_subject, failed))
+                await self._publish()
+                done = [one for one in batch if one not in failed]
+                await _for_each([waiting.pop(one) for one in done if one in waiting], self._remove)
+                if not done and len(batch) == _BATCH:
+                    break  # Stripe or the cluster is down
+            if failed:
+                raise next(iter(failed.values()))
+            self._check_lease()
+            await feed.store()
+
+    async def _review(self) -> None:
+        """Do the periodic work that reads nothing from Stripe, and find the mismatches that a person may have resolved."""
+        await self._directory.refresh()
+        await self._links.forget_erased()
+        await self._notices.prune()
+        has_compared = self._compared_prices is not None
+        has_new_prices = has_compared and self._compared_prices != self._directory.prices()
+        for subject, found in list(self._mismatches.items()):
+            causes = {one.cause for one in found}
+            if (has_new_prices and "unknown_price" in causes) or (
+                "no_account" in causes and await self._is_newly_mapped(subject)
+            ):
+                self._feed.due[subject] = None
+        if has_new_prices or (has_compared and self._feed.has_gap and not self._feed.is_forbidden):
+            self._signals.asked.set()
+
+    async def _is_newly_mapped(self, subject: Subject) -> bool:
+        if subject.kind != CUSTOMER or self._links.accounts_of(subject.id):
+            return False
+        return len(await self._directory.accounts_of(subject.id)) == 1
+
+    async def _follow_subject(self, failed: dict[Subject, TallymarkError], subject: Subject) -> None:
+        del self._feed.due[subject]  # an event during the fetch makes it due again
         try:
             if subject.kind == CUSTOMER:
-                await self._settle(subject, partial(self._customers.compare, directory, subject.id))
+                await self._settle(subject, partial(self._customers.compare, subject.id))
+                for other in self._links.others_of(subject.id):
+                    if Subject(CUSTOMER, other) in self._mismatches:  # its conflict may have ended
+                        await self._settle(Subject(CUSTOMER, other), partial(self._customers.compare, other))
             elif subject.kind == CHECKOUT:
-                await self._settle(subject, partial(self._fetch_checkout, directory, subject.id))
+                await self._settle(subject, partial(self._fetch_checkout, subject.id))
+            elif subject.kind in _DISPUTES:
+                await self._notices.add(Mismatch("dispute", _DISPUTES[subject.kind], subject.id))
             else:
-                await self._settle(subject, partial(self._fetch_payment, directory, subject.id))
-            done.append(signal)
+                await self._settle(subject, partial(self._fetch_payment, subject.id))
         except TallymarkError as error:
-            errors.append(error)
+            failed[subject], self._feed.due[subject] = error, None
 
     async def _remove(self, signal: KeyValue) -> None:
         """Delete a signal, unless it has come again: the fetch may have been too early for that."""
         await self._coordinator.txn([unchanged(signal)], [Delete(signal.key)])
 
-    async def _fetch_checkout(self, directory: Directory, checkout_id: str) -> list[Mismatch]:
-        return await self._packs.compare(directory, await self._reader.checkout(checkout_id))
+    async def _fetch_checkout(self, checkout_id: str) -> list[Mismatch]:
+        return await self._packs.compare(await self._reader.checkout(checkout_id))
 
-    async def _fetch_payment(self, directory: Directory, payment: str) -> list[Mismatch]:
+    async def _fetch_payment(self, payment: str) -> list[Mismatch]:
         """Follow a payment's refunds. Credits are only ever lowered, so an outdated fetch does no harm."""
-        for checkout in await self._reader.checkouts({"payment_intent": payment}):
+        for checkout in await self._reader.checkouts({"payment_intent": payment, "status": "complete"}):
             async with self._locks.setdefault(Subject(CHECKOUT, checkout.id), asyncio.Lock()):
-                await self._packs.compare(directory, checkout, may_grant=False)
+                await self._packs.compare(checkout, may_grant=False)
         return []
 
     # ------------------------------------------------------------ comparisons
@@ -220,7 +302,9 @@ class Owner:
     async def _compare_and_wait(self) -> None:
         self._signals.asked.clear()
         asked, began_ns = await self._coordinator.get(COMPARISON), self._clock.now_ns()
+        read_count = self._reader.read_count
         try:
+            await self._follow([])
             progress = await self._progress(began_ns // SECOND_NS)
             self._outdated = set(self._mismatches)
             await self._compare_customers()
@@ -233,12 +317,19 @@ class Owner:
             raise
         for subject in list(self._outdated):
             self._note(subject, [])
-        self._compared_ns = began_ns
+        self._compared_ns, self._feed.has_gap = began_ns, self._feed.is_forbidden
+        self._signals.signalled.set()  # for the events that the comparison has read
         self._errors.pop("comparison", None)
         await self._publish()
         if asked is not None:
             await self._remove(asked)
-        await _wait_set(self._signals.asked, self._config.compare_interval_s)
+        await _wait_set(self._signals.asked, self._interval_s(self._reader.read_count - read_count))
+
+    def _interval_s(self, read_count: int) -> float:
+        """Return the time to the next comparison. Unless it is set, a month's comparisons make a fixed number of reads."""
+        if self._config.compare_interval_s or self._feed.is_forbidden:
+            return self._config.compare_interval_s or _HOUR_S
+        return min(read_count * 31 * DAY_S / limits.STRIPE_COMPARISON_READS, 7 * DAY_S)
 
     async def _progress(self, now_s: int) -> Progress:
         """Return the progress, which the first comparison starts. Delete the purchases that are too old to be granted."""
@@ -261,42 +352,39 @@ class Owner:
             async for one in self._client.plans.subscribers()
             if one.source == SOURCE
         }
-        directory = await Directory.read(self._client)
+        directory = self._directory
+        await directory.refresh()
+        await directory.remember_lookup_keys(one for each in listed.values() for one in each)
+        self._compared_prices = directory.prices()
         for account, (name, plan) in ours.items():
             if customer := directory.customers.get(account, name if name.startswith("cus_") else ""):
                 listed.setdefault(customer, [])
             elif account not in directory.erased:
                 text = f"the account has the plan {plan!r} from Stripe, but no customer: map it, or cancel the plan"
                 self._note(Subject(_ACCOUNT, str(account)), [Mismatch("no_customer", text, "", account)])
-        await self._in_batches(
-            list(listed), lambda known, one: self._compare_customer(known, one, listed[one])
-        )
+        await self._in_batches(list(listed), partial(self._compare_customer, listed))
 
-    async def _compare_customer(
-        self, directory: Directory, customer: str, listed: list[Subscription]
-    ) -> None:
-        await self._settle(
-            Subject(CUSTOMER, customer), partial(self._customers.compare, directory, customer, listed)
-        )
+    async def _compare_customer(self, listed: Mapping[str, list[Subscription]], customer: str) -> None:
+        await self._settle(Subject(CUSTOMER, customer), partial(self._customers.compare, customer, listed))
 
     async def _compare_checkouts(self, since_s: int, now_s: int) -> None:
         """Compare the recent checkouts, and the earlier ones with recent refunds."""
         start_s = max(since_s, now_s - limits.STRIPE_CHECKOUT_DAYS * DAY_S)
         refunds = await self._reader.refunds(start_s)
-        checkouts = await self._reader.checkouts({"created": {"gte": start_s}})
+        checkouts = await self._reader.checkouts({"created": {"gte": start_s}, "status": "complete"})
         settled: set[tuple[str, object]] = set()
 
-        async def compare(directory: Directory, checkout: Checkout) -> None:
+        async def compare(checkout: Checkout) -> None:
             state, work = (
                 (checkout.id, checkout.refunded),
-                partial(self._packs.compare, directory, checkout, is_listed=True),
+                partial(self._packs.compare, checkout, is_listed=True),
             )
             if state in self._settled or await self._settle(Subject(CHECKOUT, checkout.id), work):
                 settled.add(state)
 
-        async def follow(directory: Directory, refund: tuple[str, tuple[str, object]]) -> None:
+        async def follow(refund: tuple[str, tuple[str, object]]) -> None:
             payment, state = refund
-            work = partial(self._fetch_payment, directory, payment)
+            work = partial(self._fetch_payment, payment)
             if state in self._settled or await self._settle(Subject(PAYMENT, payment), work):
                 settled.add(state)
 
@@ -310,12 +398,11 @@ class Owner:
         await self._in_batches(list(earlier), follow)
         self._settled = settled
 
-    async def _in_batches(self, things: list[T], work: Callable[[Directory, T], Awaitable[None]]) -> None:
+    async def _in_batches(self, things: list[T], work: Callable[[T], Awaitable[None]]) -> None:
         """Work through a long list. The directory is read again and again, or a changed plan's old prices would be applied."""
         for first in range(0, len(things), 10 * _BATCH):
-            await _for_each(
-                things[first : first + 10 * _BATCH], partial(work, await Directory.read(self._client))
-            )
+            await self._directory.refresh()
+            await _for_each(things[first : first + 10 * _BATCH], work)
 
 
 async def _for_each(things: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:

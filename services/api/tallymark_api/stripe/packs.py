@@ -11,8 +11,9 @@ import msgspec
 
 from tallymark import AsyncClient, GrantState, UnavailableError
 from tallymark_api import limits
-from tallymark_api.stripe.directory import Directory, no_account
+from tallymark_api.stripe.directory import Directory
 from tallymark_api.stripe.objects import Checkout, LineItem
+from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.records import DAY_S, Credit, Mismatch, Purchase, purchases_prefix
 from tallymark_api.stripe.terms import plan_of, unknown_price
 from tallymark_protocol.definitions.features import grants_metric
@@ -42,18 +43,22 @@ class Packs:
         self,
         client: AsyncClient,
         reader: StripeReader,
+        directory: Directory,
+        links: Links,
         coordinator: Coordinator,
         now_ns: Callable[[], int],
         check_owner: Callable[[], None],
     ) -> None:
         self._client = client
         self._reader = reader
+        self._directory = directory
+        self._links = links
         self._coordinator = coordinator
         self._now_ns = now_ns
         self._check_owner = check_owner
 
     async def compare(
-        self, directory: Directory, checkout: Checkout, *, may_grant: bool = True, is_listed: bool = False
+        self, checkout: Checkout, *, may_grant: bool = True, is_listed: bool = False
     ) -> list[Mismatch]:
         """Grant and take back what is due, and return what still differs. Raises MismatchError and TallymarkError.
 
@@ -66,31 +71,31 @@ class Packs:
         key = purchases_prefix(checkout.created // DAY_S) + checkout.id.encode()
         stored = await self._coordinator.get(key)
         purchase = None if stored is None else decode_value(Purchase, stored)
-        credits_, mismatches = self._credits_of(directory, items)
+        credits_, mismatches = self._credits_of(items)
         is_recent = self._now_ns() // SECOND_NS - checkout.created < limits.STRIPE_CHECKOUT_DAYS * DAY_S
         may_grant = may_grant and is_recent
         if purchase is None and credits_ and may_grant:
             if is_listed:
-                return await self.compare(directory, await self._reader.checkout(checkout.id))
-            new = msgspec.msgpack.encode(Purchase(await self._buyer(directory, checkout), credits_))
+                return await self.compare(await self._reader.checkout(checkout.id))
+            new = msgspec.msgpack.encode(Purchase(await self._links.buyer(checkout), credits_))
             done = await self._coordinator.txn([absent(key)], [Put(key, new), Get(key)], [Get(key)])
             purchase = decode_value(Purchase, done.results[-1][0])
         if purchase is not None:
-            if purchase.account_id in directory.erased:
+            if purchase.account_id in self._directory.erased:
                 return []
             await self._grant(checkout, purchase)
             mismatches = self._ungranted(items, purchase)
         if checkout.refunded and (purchase or credits_):
-            account = purchase.account_id if purchase else await self._buyer(directory, checkout)
+            account = purchase.account_id if purchase else await self._links.buyer(checkout)
             for feature in sorted({one.feature for one in (purchase.credits if purchase else credits_)}):
                 await self._take_back(checkout, account, feature)
         return mismatches if may_grant and not checkout.is_refunded else []
 
-    def _credits_of(self, directory: Directory, items: list[LineItem]) -> tuple[list[Credit], list[Mismatch]]:
+    def _credits_of(self, items: list[LineItem]) -> tuple[list[Credit], list[Mismatch]]:
         amounts, mismatches = Counter[tuple[str, str, int | None]](), []
         for item in items:
             assert item.price is not None, "the caller has chosen items with a price"
-            pack = plan_of(item.price, directory.plans)
+            pack = plan_of(item.price, self._directory.plans)
             if pack is None or pack.kind != "pack":
                 mismatches.append(unknown_price(item.price, "pack"))
                 continue
@@ -110,16 +115,6 @@ class Packs:
         return [
             Mismatch("unknown_price", text.format(one), "", purchase.account_id) for one in sorted(prices)
         ]
-
-    async def _buyer(self, directory: Directory, checkout: Checkout) -> int:
-        account = None if checkout.customer is None else await directory.account_of(checkout.customer)
-        if account is not None:
-            return account
-        if not checkout.client_reference_id:
-            raise no_account(
-                f"the checkout has no client_reference_id, and no account is {checkout.customer or 'a guest'}"
-            )
-        return await directory.account_named(checkout.client_reference_id)
 
     async def _grant(self, checkout: Checkout, purchase: Purchase) -> None:
         for credit in purchase.credits:

@@ -5,9 +5,13 @@ stripe/report                     `Report`; attached to the same lease
 stripe/signals/<kind>/<id>        a subject that waits to be fetched; the owner deletes it afterwards
 stripe/signals/all                a comparison that somebody asked for
 stripe/progress                   `Progress`
+stripe/cursor                     `Cursor`
+stripe/notices                    a list of `Notice`
+stripe/lookup_keys                by price, the last lookup key by which it had a plan
+stripe/payers/<number>            `Payers` by account, for the accounts whose number has that remainder
 stripe/purchases/<day>/<id>       `Purchase`, by the day and the id of its checkout; kept while the checkout can be granted
 
-No record has an account's name, so an erasure needn't change any.
+No record has an account's name, and the owner removes an erased account's `Payers`.
 """
 
 from __future__ import annotations
@@ -23,10 +27,25 @@ REPORT: Final = b"stripe/report"
 SIGNALS: Final = b"stripe/signals/"
 COMPARISON: Final = SIGNALS + b"all"
 PROGRESS: Final = b"stripe/progress"
+CURSOR: Final = b"stripe/cursor"
+NOTICES: Final = b"stripe/notices"
+LOOKUP_KEYS: Final = b"stripe/lookup_keys"
+PAYERS: Final = b"stripe/payers/"
+PAYER_SHELVES: Final = 256  # records
 DAY_S: Final = 86_400
 
 Cause = Literal[
-    "no_account", "no_customer", "unknown_price", "plan_conflict", "not_at_stripe", "erased", "refused"
+    "no_account",
+    "no_customer",
+    "unknown_price",
+    "plan_conflict",
+    "not_at_stripe",
+    "erased",
+    "refused",
+    "paused_collection",
+    "dispute",
+    "late_change",
+    "no_events",
 ]
 
 
@@ -37,6 +56,21 @@ class Mismatch(msgspec.Struct, frozen=True):
     detail: str  # what differs, and what to do
     stripe_id: str = ""  # of the customer, the checkout or the payment
     account_id: int | None = None
+
+
+class MismatchError(Exception):
+    """A subject can't be made equal."""
+
+    def __init__(self, mismatch: Mismatch) -> None:
+        super().__init__(mismatch.detail)
+        self.mismatch = mismatch
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """A mismatch that no later comparison would find again, so it is listed for a fixed time."""
+
+    mismatch: Mismatch
+    until_s: int
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -53,6 +87,33 @@ class Progress(msgspec.Struct, frozen=True):
 
     since_s: int  # when Stripe was first followed: a comparison grants no earlier checkout
     kept_day: int  # the first day that may have purchases, counted from the Unix epoch
+
+
+class Cursor(msgspec.Struct, frozen=True):
+    """How far Stripe's events are followed."""
+
+    since_s: int  # all earlier events have had their effect
+    read_s: int  # when events were last read, to within a day
+    # When this release took over from one that set no anchors; 0 if it never did. A subscription gets its anchor
+    # with the first period that begins at that time or later.
+    upgraded_s: int
+
+
+class Link(msgspec.Struct, frozen=True, array_like=True):
+    """The subscriptions of one customer that belong to one account."""
+
+    customer: str
+    subscriptions: list[str]
+    is_named: bool  # whether a checkout named the account; otherwise somebody mapped it
+
+
+class Payers(msgspec.Struct, frozen=True, array_like=True):
+    """The customers that pay for one account."""
+
+    mapped: (
+        str  # the account's customer in the senders' mapping. If somebody changes that, the links are void.
+    )
+    links: list[Link]  # the oldest first, which is their precedence
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True):

@@ -1,6 +1,6 @@
-"""Reads from a webhook's event which objects to fetch. Nothing else in an event is trusted: it may be late or repeated. Pure.
+"""Reads from an event which objects to fetch. Pure.
 
-Events have the API version of their endpoint, so only fields that all versions share are read.
+An event has the API version of its endpoint or its creation, so only fields that all versions share are read.
 """
 
 from __future__ import annotations
@@ -10,11 +10,25 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from tallymark_api.stripe.objects import Event
 from tallymark_protocol.errors import InvalidRequestError
 
 CUSTOMER: Final = "customer"
 CHECKOUT: Final = "checkout"
 PAYMENT: Final = "payment"
+DISPUTE: Final = "dispute"  # with the id of its payment, as has the next kind
+LOST_DISPUTE: Final = "lost_dispute"
+SUBSCRIPTION_EVENTS: Final = tuple(
+    f"customer.subscription.{one}" for one in ("created", "updated", "deleted")
+)
+_CHECKOUT_EVENTS: Final = ("checkout.session.completed", "checkout.session.async_payment_succeeded")
+EVENT_TYPES: Final = (
+    *SUBSCRIPTION_EVENTS,
+    *_CHECKOUT_EVENTS,
+    "charge.refunded",
+    "charge.dispute.created",
+    "charge.dispute.closed",
+)
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,120}")  # it becomes a part of a path, and of a grant's id
 
 
@@ -25,34 +39,26 @@ class Subject(NamedTuple):
     id: str
 
 
-class _Object(msgspec.Struct):
-    id: object = None
-    customer: object = None
-    subscription: object = None
-    payment_intent: object = None
-
-
-class _Data(msgspec.Struct):
-    object: _Object
-
-
-class _Event(msgspec.Struct):
-    type: str
-    data: _Data
-
-
-def subjects_of(body: bytes) -> list[Subject]:
-    """Return what may have changed according to an event. Raises InvalidRequestError if the body is no event."""
+def event_in(body: bytes) -> Event:
+    """Return the event of a webhook's request. Raises InvalidRequestError if the body is no event."""
     try:
-        event = msgspec.json.decode(body, type=_Event)
+        return msgspec.json.decode(body, type=Event)
     except (ValueError, RecursionError) as error:
         raise InvalidRequestError(f"the body is not a snapshot event of Stripe: {error!s:.200}") from None
-    about = event.data.object
+
+
+def subjects_of(event: Event) -> list[Subject]:
+    """Return what may have changed according to an event."""
+    field = event.data.object.get
     named: list[tuple[str, object]] = []
     if event.type.startswith("customer.subscription."):
-        named = [(CUSTOMER, about.customer)]
-    elif event.type in {"checkout.session.completed", "checkout.session.async_payment_succeeded"}:
-        named = [(CHECKOUT, about.id), (CUSTOMER, about.subscription and about.customer)]
+        named = [(CUSTOMER, field("customer"))]
+    elif event.type in _CHECKOUT_EVENTS:
+        named = [(CHECKOUT, field("id")), (CUSTOMER, field("subscription") and field("customer"))]
     elif event.type == "charge.refunded":
-        named = [(PAYMENT, about.payment_intent)]
+        named = [(PAYMENT, field("payment_intent"))]
+    elif event.type == "charge.dispute.created":
+        named = [(DISPUTE, field("payment_intent") or field("charge"))]
+    elif event.type == "charge.dispute.closed" and field("status") == "lost":
+        named = [(LOST_DISPUTE, field("payment_intent") or field("charge"))]
     return [Subject(kind, name) for kind, name in named if isinstance(name, str) and _ID.fullmatch(name)]

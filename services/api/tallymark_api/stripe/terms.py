@@ -1,13 +1,15 @@
-"""Derives from a customer's subscriptions at Stripe what its account should have, and what differs. Pure."""
+"""Derives from subscriptions at Stripe what an account should have at an instant. Pure.
+
+Times are seconds since the Unix epoch.
+"""
 
 from __future__ import annotations
 
 import calendar
 import datetime as dt
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
-import tallymark
 from tallymark_api.stripe.objects import Price, Subscription, SubscriptionItem
 from tallymark_api.stripe.records import Mismatch
 from tallymark_protocol.definitions.plans import group_of
@@ -16,37 +18,55 @@ from tallymark_protocol.model import Plan
 SOURCE: Final = "stripe"
 
 
-class Terms(NamedTuple):
-    """The terms of a subscription to one plan."""
-
-    quantity: int
-    trial_ends_at: dt.datetime | None
-    ends_at: dt.datetime | None
-
-
 class Cycle(NamedTuple):
-    """Stripe's billing cycle."""
+    """Stripe's monthly or yearly periods."""
 
-    day: int  # of the month, in UTC
-    began_at: dt.datetime  # the start of the current period
+    anchor_s: int
+    term: Literal["month", "year"]
+
+    def is_like(self, other: Cycle | None) -> bool:
+        """Return whether another cycle has the same periods."""
+        if other is None or other.term != self.term:
+            return False
+        one, two = _time_of(self.anchor_s), _time_of(other.anchor_s)
+        is_same_month = self.term == "month" or one.month == two.month
+        return is_same_month and (one.day, one.time()) == (two.day, two.time())
+
+
+class Terms(NamedTuple):
+    """What an account has in one group of plans."""
+
+    plan: str
+    quantity: int
+    is_paused: bool = False
+    trial_end_s: int | None = None
+    end_s: int | None = None
+    cycle: Cycle | None = None  # None for daily and weekly prices
+    # Where the terms come from; None if they were read from the account.
+    subscription: Subscription | None = None
+    item: SubscriptionItem | None = None
 
 
 class Target(NamedTuple):
     """What Stripe says that an account has."""
 
-    plans: dict[str, Terms]
-    cycle: Cycle | None  # None without a plan that is billed by the month or by the year
-    # An unknown price may be the successor of a plan. If there is one, only these plans are known to have ended.
-    ended: frozenset[str] | None
+    terms: dict[str, Terms]  # by group
+    ended: dict[str, int | None]  # the plans that subscriptions no longer give, with the time if it is known
+    has_unknown_price: bool
     mismatches: list[Mismatch]
 
+    def keeps(self, plan: str) -> bool:
+        """Return whether a plan that is not in the target stays, because an unknown price may be its successor."""
+        return self.has_unknown_price and plan not in self.ended
 
-class Changes(NamedTuple):
-    """The writes that make an account equal to its target."""
 
-    subscribe: dict[str, Terms]
-    cancel: list[str]
-    cycle: Cycle | None
+class Rules(NamedTuple):
+    """How the subscriptions of one account are read."""
+
+    plans: Mapping[str, Plan]  # by the ids and lookup keys of their prices
+    keeps_past_due: bool
+    upgraded_s: int = 0  # as in `Cursor`
+    payers: Sequence[str] = ()  # the account's customers, by precedence
 
 
 def plan_of(price: Price, plans: Mapping[str, Plan]) -> Plan | None:
@@ -54,102 +74,128 @@ def plan_of(price: Price, plans: Mapping[str, Plan]) -> Plan | None:
     return plans.get(price.id) or plans.get(price.lookup_key or "")
 
 
-def unknown_price(price: Price, kind: str) -> Mismatch:
+def unknown_price(price: Price, kind: str, stripe_id: str = "") -> Mismatch:
     """Return the mismatch of a price that no plan of a kind names."""
     key = f" ({price.lookup_key:.200})" if price.lookup_key else ""
     return Mismatch(
-        "unknown_price", f"no {kind} has the price {price.id}{key}: add it to a {kind}'s stripe_prices"
+        "unknown_price",
+        f"no {kind} has the price {price.id}{key}: add it to a {kind}'s stripe_prices",
+        stripe_id,
     )
 
 
-def target_of(
-    subscriptions: Sequence[Subscription], plans: Mapping[str, Plan], now_s: int, *, keeps_past_due: bool
-) -> Target:
-    """Return the target of a customer's account. Of several plans in one group, the newest subscription's holds."""
-    live = {"active", "trialing", "past_due"} if keeps_past_due else {"active", "trialing"}
-    chosen: dict[str, tuple[Plan, Terms]] = {}  # by group
-    cycles: list[tuple[bool, str, Cycle]] = []
-    ended: set[str] = set()
+def state_of(subscription: Subscription, time_s: int, rules: Rules) -> Literal["live", "paused", "ended"]:
+    """Return whether a subscription gives its plans. A time that has passed holds, even if Stripe is behind."""
+    end_s = end_of(subscription)
+    if end_s is not None and end_s <= time_s:
+        return "ended"
+    if subscription.status == "past_due":
+        return "live" if rules.keeps_past_due else "paused"
+    if subscription.status in {"unpaid", "paused"}:
+        return "paused"
+    return "live" if subscription.status in {"active", "trialing"} else "ended"
+
+
+def target_of(subscriptions: Sequence[Subscription], time_s: int, rules: Rules) -> Target:
+    """Return an account's target.
+
+    Within a group, a live subscription comes before a paused one, then the earlier payer's, and then the newer one.
+    """
+
+    def precedence(one: Subscription) -> tuple[bool, int, int, str]:
+        rank = rules.payers.index(one.customer) if one.customer in rules.payers else 0
+        return state_of(one, time_s, rules) == "live", -rank, one.created, one.id
+
+    chosen: dict[str, Terms] = {}
+    ended: dict[str, int | None] = {}
     unknown: list[Mismatch] = []
-    conflicts: list[Mismatch] = []
-    for subscription in sorted(subscriptions, key=lambda one: (one.created, one.id), reverse=True):
-        ends_s = _end_of(subscription)
-        is_live = subscription.status in live and (ends_s is None or ends_s > now_s)
-        trial_s = subscription.trial_end if subscription.status == "trialing" else None
-        times = _time_of(trial_s if trial_s and trial_s > now_s else None), _time_of(ends_s)
+    others: list[Mismatch] = []
+    for subscription in sorted(subscriptions, key=precedence, reverse=True):
+        state, customer = state_of(subscription, time_s, rules), subscription.customer
+        if state == "live" and subscription.pause_collection is not None:
+            text = f"{subscription.id} gives its plan though its payments are paused: resume or cancel it at Stripe"
+            others.append(Mismatch("paused_collection", text, customer))
         for item in subscription.items.data:
-            plan = plan_of(item.price, plans)
+            plan = plan_of(item.price, rules.plans)
             if plan is None or plan.kind == "pack":
-                if is_live and not item.price.is_metered:
-                    unknown.append(unknown_price(item.price, "plan"))
-                continue
-            if not is_live or (item.quantity == 0 and not item.price.is_metered):
-                ended.add(plan.code)
-                continue
-            first, terms = chosen.setdefault(group_of(plan), (plan, Terms(0, *times)))
-            if (first.code, terms[1:]) != (plan.code, times):
-                text = f"{subscription.id} has the plan {plan.code!r}, and {first.code!r} of the same group holds"
-                conflicts.append(Mismatch("plan_conflict", f"{text}: cancel one of them at Stripe"))
-                continue
-            more = 0 if item.price.is_metered else item.quantity or 1
-            chosen[group_of(plan)] = plan, terms._replace(quantity=terms.quantity + more)
-            if item.price.recurring is not None and item.price.recurring.interval in {"month", "year"}:
-                cycles.append((plan.kind != "base", group_of(plan), _cycle_of(subscription, item)))
-    return Target(
-        {plan.code: terms._replace(quantity=terms.quantity or 1) for plan, terms in chosen.values()},
-        min(cycles, key=lambda one: one[:2])[2] if cycles else None,
-        frozenset(ended) if unknown else None,
-        unknown + conflicts,
-    )
+                if state == "live" and not item.price.is_metered:
+                    unknown.append(unknown_price(item.price, "plan", customer))
+            elif state == "ended" or (item.quantity == 0 and not item.price.is_metered):
+                end_s = subscription.ended_at or end_of(subscription)
+                ended.setdefault(plan.code, end_s if end_s and end_s <= time_s else None)
+            else:
+                terms = _terms_of(plan, subscription, item, time_s, is_paused=state == "paused")
+                first = chosen.setdefault(group_of(plan), terms)
+                if first is not terms and _add_up(first, terms):
+                    chosen[group_of(plan)] = _sum_of(first, terms)
+                elif first is not terms and state == "live":
+                    text = f"{subscription.id} has the plan {plan.code!r}, and {first.plan!r} of the same group holds"
+                    others.append(
+                        Mismatch("plan_conflict", f"{text}: cancel one of them at Stripe", customer)
+                    )
+    found = {group: terms._replace(quantity=terms.quantity or 1) for group, terms in chosen.items()}
+    return Target(found, ended, bool(unknown), unknown + others)
 
 
-def changes_of(
-    target: Target, ours: Sequence[tallymark.Subscription], billing: tallymark.Billing | None
-) -> Changes:
-    """Return what differs. Only subscriptions that came from Stripe are cancelled."""
-    held = {one.plan: one for one in ours if one.source == SOURCE}
-    is_same_day = target.cycle is not None and billing is not None and billing.next_day == target.cycle.day
-    return Changes(
-        {code: terms for code, terms in target.plans.items() if not _has(held.get(code), terms)},
-        [
-            code
-            for code in held
-            if code not in target.plans and (target.ended is None or code in target.ended)
-        ],
-        None if is_same_day else target.cycle,
-    )
-
-
-def _has(ours: tallymark.Subscription | None, terms: Terms) -> bool:
-    if ours is None or ours.state == "scheduled":
-        return False
-    # Of the scheduled changes, the end of a trial and a migration keep the plan and its quantity.
-    stays = ours.next is None or (ours.next.plan, ours.next.quantity) in {
-        (None, None),
-        (ours.plan, ours.quantity),
-    }
-    return stays and Terms(ours.quantity, ours.trial_ends_at, ours.ends_at) == terms
-
-
-def _end_of(subscription: Subscription) -> int | None:
+def end_of(subscription: Subscription) -> int | None:
+    """Return when a subscription is to be cancelled."""
     if subscription.cancel_at is None and subscription.cancel_at_period_end:
         return min((item.current_period_end for item in subscription.items.data), default=None)
     return subscription.cancel_at
 
 
-def _cycle_of(subscription: Subscription, item: SubscriptionItem) -> Cycle:
-    """Return an item's cycle. A period that ends on a month's last day may stand for a later day, which the anchor has."""
-    end, config = (
-        dt.datetime.fromtimestamp(item.current_period_end, dt.UTC),
-        subscription.billing_cycle_anchor_config,
+def _terms_of(
+    plan: Plan, subscription: Subscription, item: SubscriptionItem, time_s: int, *, is_paused: bool
+) -> Terms:
+    trial_end_s = subscription.trial_end if subscription.status == "trialing" else None
+    return Terms(
+        plan.code,
+        0 if item.price.is_metered else item.quantity or 1,
+        is_paused,
+        trial_end_s if trial_end_s and trial_end_s > time_s else None,
+        end_of(subscription),
+        _cycle_of(subscription, item),
+        subscription,
+        item,
     )
-    anchor_day = dt.datetime.fromtimestamp(subscription.billing_cycle_anchor, dt.UTC).day
-    day = config.day_of_month if config else anchor_day
-    # A period that a cancellation cuts short says nothing about the cycle.
-    if item.current_period_end != subscription.cancel_at:
-        day = max(day, end.day) if end.day == calendar.monthrange(end.year, end.month)[1] else end.day
-    return Cycle(day, dt.datetime.fromtimestamp(item.current_period_start, dt.UTC))
 
 
-def _time_of(seconds: int | None) -> dt.datetime | None:
-    return None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC)
+def _add_up(one: Terms, other: Terms) -> bool:
+    """Return whether two items are parts of one subscription of the account."""
+
+    def key(terms: Terms) -> tuple[object, ...]:
+        customer = terms.subscription and terms.subscription.customer
+        return terms.plan, terms.is_paused, terms.trial_end_s, terms.end_s, customer
+
+    return key(one) == key(other)
+
+
+def _sum_of(first: Terms, other: Terms) -> Terms:
+    """Return the sum of two items. The periods are those of the older subscription, so more seats begin no new period."""
+    is_older = other.subscription is not first.subscription
+    kept = other if other.quantity and (is_older or not first.quantity) else first
+    return kept._replace(quantity=first.quantity + other.quantity)
+
+
+def _cycle_of(subscription: Subscription, item: SubscriptionItem) -> Cycle | None:
+    interval = item.price.recurring.interval if item.price.recurring else ""
+    if interval not in {"month", "year"}:
+        return None
+    anchor, config = _time_of(subscription.billing_cycle_anchor), subscription.billing_cycle_anchor_config
+    day, end = config.day_of_month if config else anchor.day, _time_of(item.current_period_end)
+    # A period that a trial or a cancellation ends says nothing about the cycle. Otherwise the item's period counts.
+    is_regular = subscription.status != "trialing"
+    is_regular &= item.current_period_end not in {subscription.cancel_at, subscription.trial_end}
+    if is_regular and (end.day, end.time()) != (min(day, _days_in(end)), anchor.time()):
+        anchor = end
+    elif day > anchor.day == _days_in(anchor) and interval == "month":
+        anchor = (anchor + dt.timedelta(days=1)).replace(day=day)  # a long month follows each short month
+    return Cycle(int(anchor.timestamp()), "month" if interval == "month" else "year")
+
+
+def _days_in(time: dt.datetime) -> int:
+    return calendar.monthrange(time.year, time.month)[1]
+
+
+def _time_of(seconds: int) -> dt.datetime:
+    return dt.datetime.fromtimestamp(seconds, dt.UTC)

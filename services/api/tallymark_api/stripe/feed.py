@@ -1,0 +1,154 @@
+"""Reads Stripe's list of events, and keeps the subjects and the changes that wait for their effect.
+
+One read covers all customers, so the list makes up for lost webhooks, and gives each change its time. Only the cursor is
+stored. After a crash or a restore, the events since the cursor are followed again, which repeats the same dated calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from tallymark_api import limits
+from tallymark_api.stripe.changes import Change, change_of, is_plain_renewal
+from tallymark_api.stripe.objects import Event
+from tallymark_api.stripe.records import CURSOR, DAY_S, PROGRESS, Cursor
+from tallymark_api.stripe.signals import EVENT_TYPES, SUBSCRIPTION_EVENTS, Subject, subjects_of
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
+
+if TYPE_CHECKING:
+    from tallymark_api.stripe.library import StripeReader
+
+_OVERLAP_S: Final = 300  # for which an event may still appear in the list behind a later event
+_KEPT_S: Final = limits.STRIPE_EVENT_DAYS * DAY_S
+
+
+class _News(NamedTuple):
+    """What is kept of an event."""
+
+    id: str
+    created: int
+    subjects: list[Subject]
+    change: Change | None = None
+    unreadable: str = ""  # the id of a subscription that can't be read from the event
+
+
+class Feed:
+    """The events of one owner. `open` it first. Its methods raise UnavailableError.
+
+    Attributes:
+        due: the subjects of the events that were read. The owner removes those that it begins to follow.
+        is_forbidden: whether the key may not read events.
+        has_gap: whether events may be missing. The owner resets it after a comparison.
+        upgraded_s: as in `Cursor`.
+    """
+
+    def __init__(self, reader: StripeReader, coordinator: Coordinator, now_s: Callable[[], int]) -> None:
+        self.due: dict[Subject, None] = {}
+        self.is_forbidden = False
+        self.has_gap = False
+        self.upgraded_s = 0
+        self._reader = reader
+        self._coordinator = coordinator
+        self._now_s = now_s
+        self._stored = Cursor(0, 0, 0)
+        self._since_s = 0  # where the next read begins, by Stripe's clock
+        self._read_s = 0  # when the last successful read began
+        self._tried_s = 0  # the same, including reads that Stripe forbade
+        self._news_s = 0  # when a read last found a new event
+        self._seen: dict[str, int] = {}  # the times of the events since `_since_s`, by id
+        self._changes: dict[str, list[Change]] = {}  # by customer, in order
+        self._unfollowed: set[str] = set()  # the events of some of these changes
+        self._unreadable: dict[
+            str, tuple[str, int]
+        ] = {}  # by subscription: its customer, and the event's time
+        self._reading = asyncio.Lock()
+
+    async def open(self) -> None:
+        """Read the cursor. The first owner begins it at the present."""
+        now_s, has_followed = self._now_s(), await self._coordinator.get(PROGRESS) is not None
+        first = Put(CURSOR, msgspec.msgpack.encode(Cursor(now_s, now_s, now_s if has_followed else 0)))
+        done = await self._coordinator.txn([absent(CURSOR)], [first, Get(CURSOR)], [Get(CURSOR)])
+        self._stored = decode_value(Cursor, done.results[-1][0])
+        self._since_s, self._read_s = self._stored.since_s, self._stored.read_s
+        self.upgraded_s, self.has_gap = self._stored.upgraded_s, done.succeeded
+
+    def wait_s(self) -> int:
+        """Return in how many seconds the next periodic read is due."""
+        return max(self._tried_s + limits.STRIPE_POLL_SECONDS - self._now_s(), 0)
+
+    async def read(self) -> None:
+        """Read the new events."""
+        async with self._reading:
+            began_s = self._now_s()
+            events = await self._reader.events(EVENT_TYPES, self._since_s, self._news_of)
+            self._tried_s, self.is_forbidden = began_s, events is None
+            if events is None:
+                # The changes of this time get other dates, which the events must not contradict later.
+                self._since_s, self.has_gap = max(self._since_s, began_s), True
+                return
+            self.has_gap |= began_s - self._read_s >= _KEPT_S
+            self._read_s = began_s
+            for event in events:
+                if event.id not in self._seen:
+                    self._seen[event.id], self._news_s = event.created, began_s
+                    self._add(event)
+            if self._seen:
+                newest_s, is_quiet = max(self._seen.values()), began_s - self._news_s >= _OVERLAP_S
+                self._since_s = max(self._since_s, newest_s + 1 if is_quiet else newest_s - _OVERLAP_S)
+                self._seen = {one: time_s for one, time_s in self._seen.items() if time_s >= self._since_s}
+
+    def _news_of(self, event: Event) -> _News:
+        if event.id in self._seen or is_plain_renewal(event, self.upgraded_s):
+            return _News(event.id, event.created, [])
+        change = change_of(event)
+        is_unreadable = change is None and event.type in SUBSCRIPTION_EVENTS
+        unreadable = str(event.data.object.get("id")) if is_unreadable else ""
+        return _News(event.id, event.created, subjects_of(event), change, unreadable)
+
+    def _add(self, news: _News) -> None:
+        self.due |= dict.fromkeys(news.subjects)
+        if news.change is not None:
+            changes = self._changes.setdefault(news.change.after.customer, [])
+            changes.append(news.change)
+            changes.sort(key=lambda one: (one.time_s, one.rank))
+            self._unfollowed.add(news.id)
+        elif news.unreadable and news.subjects:
+            self._unreadable[news.unreadable] = news.subjects[0].id, news.created
+
+    def changes_of(self, customer: str) -> list[Change]:
+        """Return a customer's recent changes, except those of a subscription with an event that can't be read."""
+        return [one for one in self._changes.get(customer, ()) if one.after.id not in self._unreadable]
+
+    def is_unfollowed(self, change: Change) -> bool:
+        """Return whether a change waits for its effect."""
+        return change.event in self._unfollowed
+
+    def mark_followed(self, changes: Iterable[Change]) -> None:
+        """Note that changes have had their effect."""
+        self._unfollowed.difference_update(one.event for one in changes)
+
+    def lacks_events(self, customer: str) -> bool:
+        """Return whether a customer may have changed without an event that can be read."""
+        return self.has_gap or any(one == customer for one, _ in self._unreadable.values())
+
+    async def store(self) -> None:
+        """Store the cursor, and forget the changes before it. No subject may be due, or under way."""
+        since_s, oldest_s = self._since_s, self._now_s() - _KEPT_S
+        for customer, changes in list(self._changes.items()):
+            waits = any(self.is_unfollowed(one) for one in changes)
+            # A change waits while its customer has no account or an unknown price, but not for ever.
+            count = sum(one.time_s < (oldest_s if waits else since_s - _OVERLAP_S) for one in changes)
+            self.mark_followed(changes[:count])
+            del changes[:count]
+            if not changes:
+                del self._changes[customer]
+        self._unreadable = {name: one for name, one in self._unreadable.items() if one[1] >= since_s}
+        if since_s != self._stored.since_s or self._read_s - self._stored.read_s >= DAY_S:
+            cursor = Cursor(since_s, self._read_s, self.upgraded_s)
+            await self._coordinator.put(CURSOR, msgspec.msgpack.encode(cursor))
+            self._stored = cursor

@@ -1,0 +1,226 @@
+"""Derives the dated calls that give an account Stripe's history, and then Stripe's present state. Pure.
+
+`replayed` depends on Stripe's events alone, so it gives the same calls after a crash or a restore. `remaining` compares
+the account with Stripe's objects, and mends whatever no event explains.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import tallymark
+from tallymark_api.stripe.changes import Change
+from tallymark_api.stripe.objects import Subscription
+from tallymark_api.stripe.records import DAY_S
+from tallymark_api.stripe.terms import SOURCE, Cycle, Rules, Target, Terms, end_of, target_of
+from tallymark_protocol.model import Allowance, Plan
+
+Action = Literal["subscribe", "restart", "seats", "pause", "resume", "cancel", "schedule_end", "end_contract"]
+
+
+class Step(NamedTuple):
+    """One call.
+
+    "restart" subscribes with a new allowance, because a new period was paid for. "end_contract" schedules the end of a
+    subscription without an anchor, so that its hours after the account's last midnight bring no allowance.
+    """
+
+    action: Action
+    terms: Terms
+    time_s: int | None  # None: now
+
+
+def replayed(
+    subscriptions: Sequence[Subscription], changes: Sequence[Change], first: int, now_s: int, rules: Rules
+) -> list[Step]:
+    """Return the steps for an account's changes, from the index `first` on.
+
+    Args:
+        subscriptions: the account's subscriptions as they are now.
+        changes: of these subscriptions, in order.
+        first: the index of the first change that waits for its effect.
+        now_s: the time.
+        rules: how subscriptions are read.
+    """
+    states: dict[str, Subscription | None] = {one.id: one for one in subscriptions}
+    states |= {one.after.id: one.before for one in reversed(changes)}
+    states |= {one.after.id: one.after for one in changes[:first]}
+
+    def target_at(time_s: int) -> Target:
+        return target_of([one for one in states.values() if one], time_s, rules)
+
+    steps: list[Step] = []
+    held = target_at(changes[first].time_s - 1).terms
+    for time_s, change in _moments(changes[first:], states, now_s):
+        if change is not None:
+            states[change.after.id] = change.after
+        target = target_at(time_s)
+        for group, wanted in target.terms.items():
+            had = held.get(group)
+            if _restarts(had, wanted, time_s) if had else _begins(wanted, change):
+                steps += _restated(wanted, time_s, rules, "restart")
+            elif had and had.end_s not in {None, wanted.end_s}:
+                steps += _restated(wanted, time_s, rules)  # before the former end takes effect
+            else:
+                steps += _steps_between(had and _as_followed(had, time_s, rules), wanted, time_s, rules)
+        left = {group: had for group, had in held.items() if group not in target.terms}
+        steps += [Step("cancel", had, time_s) for had in left.values() if not target.keeps(had.plan)]
+        held = {group: had for group, had in left.items() if target.keeps(had.plan)} | target.terms
+    return steps
+
+
+def _moments(
+    changes: Sequence[Change], states: Mapping[str, Subscription | None], now_s: int
+) -> Iterator[tuple[int, Change | None]]:
+    """Yield the changes, and between them the scheduled ends that have passed. The caller keeps `states` current."""
+    for change, until_s in zip(changes, [*(one.time_s for one in changes[1:]), now_s + 1], strict=True):
+        yield change.time_s, change
+        ends = {end_of(one) or 0 for one in states.values() if one}
+        yield from ((end_s, None) for end_s in sorted(ends) if change.time_s < end_s < until_s)
+
+
+def _as_followed(terms: Terms, time_s: int, rules: Rules) -> Terms:
+    """Return earlier terms as the account has them at a later time."""
+    if terms.trial_end_s is not None and terms.trial_end_s <= time_s:
+        terms = terms._replace(trial_end_s=None)
+    return terms._replace(cycle=None) if _awaits_anchor(terms, rules) else terms
+
+
+def _awaits_anchor(terms: Terms, rules: Rules) -> bool:
+    """Return whether the period began before the upgrade, so that the account's running month must stay."""
+    return terms.item is not None and terms.item.current_period_start < rules.upgraded_s
+
+
+def _begins(wanted: Terms, change: Change | None) -> bool:
+    """Return whether terms begin with a new subscription. As a restart, it gives a returning customer its billing day."""
+    if change is None or change.after is not wanted.subscription or not wanted.cycle or wanted.is_paused:
+        return False
+    return change.before is None or change.before.status == "incomplete"
+
+
+def _restarts(had: Terms, wanted: Terms, time_s: int) -> bool:
+    """Return whether a period that was just paid for cuts the running period short. A first payment may take a day."""
+    if not had.item or not wanted.item or not wanted.cycle or wanted.cycle.is_like(had.cycle):
+        return False
+    if wanted.trial_end_s:  # the trial keeps its allowance, and the billing day moves with its end
+        return True
+    start_s = wanted.item.current_period_start
+    is_inside = had.item.current_period_start <= start_s < had.item.current_period_end
+    return is_inside and time_s - start_s <= DAY_S
+
+
+def _moves(had: Terms, wanted: Terms, rules: Rules) -> bool:
+    """Return whether a subscription is to get another anchor or term."""
+    return not (wanted.cycle is None or wanted.cycle.is_like(had.cycle) or _awaits_anchor(wanted, rules))
+
+
+def _steps_between(had: Terms | None, wanted: Terms, time_s: int | None, rules: Rules) -> list[Step]:
+    """Return the steps from some terms to others, apart from a scheduled end."""
+    if had is None:
+        return [] if wanted.is_paused else [Step("subscribe", wanted, time_s)]
+    if _moves(had, wanted, rules) or (had.plan, had.trial_end_s) != (wanted.plan, wanted.trial_end_s):
+        return _restated(wanted, time_s, rules)
+    steps = [Step("seats", wanted, time_s)] if had.quantity != wanted.quantity else []
+    if had.is_paused != wanted.is_paused:
+        steps.append(Step("pause" if wanted.is_paused else "resume", wanted, time_s))
+    return steps
+
+
+def _restated(wanted: Terms, time_s: int | None, rules: Rules, action: Action = "subscribe") -> list[Step]:
+    """Return the steps that state all terms anew. `subscribe` withdraws what is scheduled, and ends a pause."""
+    steps = [Step(action, wanted._replace(cycle=None) if _awaits_anchor(wanted, rules) else wanted, time_s)]
+    return [*steps, Step("pause", wanted, time_s)] if wanted.is_paused else steps
+
+
+def remaining(
+    target: Target,
+    ours: Mapping[str, tallymark.Subscription],
+    rules: Rules,
+    *,
+    uses_own_dates: bool = False,
+) -> list[Step]:
+    """Return the steps that give an account its target. Only subscriptions that came from Stripe are cancelled.
+
+    Args:
+        target: as of now.
+        ours: the account's subscriptions, by group.
+        rules: how subscriptions are read.
+        uses_own_dates: whether to return only the steps for which Stripe's objects have a date, with that date.
+    """
+    steps: list[Step] = []
+    for group, wanted in target.terms.items():
+        one = ours.get(group)
+        had = _terms_in(one) if one and one.source == SOURCE and one.state != "scheduled" else None
+        if not uses_own_dates:
+            steps += _mended(had, wanted, rules, is_disturbed=one is not None and _has_foreign_change(one))
+        elif wanted.item and one is None and not wanted.is_paused:
+            start_s = max(wanted.item.current_period_start, wanted.item.created)
+            is_new = wanted.cycle and wanted.subscription and start_s <= wanted.subscription.created
+            steps.append(Step("restart" if is_new else "subscribe", wanted, start_s))
+        elif wanted.item and wanted.cycle and had and _moves(had, wanted, rules):
+            start_s = wanted.item.current_period_start
+            is_reset = had.cycle is not None and wanted.cycle.anchor_s == start_s
+            steps += _restated(wanted, start_s, rules, "restart" if is_reset else "subscribe")
+    # Cancellations come last: a plan that replaces another without a gap keeps the rollover.
+    for group, one in ours.items():
+        if one.source == SOURCE and group not in target.terms and not target.keeps(one.plan):
+            time_s = target.ended.get(one.plan) if uses_own_dates else None
+            if time_s is not None or not uses_own_dates:
+                steps.append(Step("cancel", _terms_in(one), time_s))
+    return steps
+
+
+def _mended(had: Terms | None, wanted: Terms, rules: Rules, *, is_disturbed: bool) -> list[Step]:
+    """Return the steps that give an account some terms from now on, including their scheduled end."""
+    steps = _steps_between(had, wanted, None, rules)
+    if had is None and not steps:
+        return []
+    end_s = had.end_s if had and not any(one.action == "subscribe" for one in steps) else None
+    if had and (is_disturbed or end_s not in {None, wanted.end_s}):
+        steps, end_s = _restated(wanted, None, rules), None
+    if end_s == wanted.end_s:
+        return steps
+    if had and had.cycle is None and _awaits_anchor(wanted, rules) and not wanted.trial_end_s:
+        return steps + _restated(wanted, None, rules, "end_contract")
+    return [*steps, Step("schedule_end", wanted, wanted.end_s)]
+
+
+def _has_foreign_change(ours: tallymark.Subscription) -> bool:
+    """Return whether another plan or quantity is scheduled. The end of a trial and a migration keep both."""
+    return ours.next is not None and (ours.next.plan, ours.next.quantity) not in {
+        (None, None),
+        (ours.plan, ours.quantity),
+    }
+
+
+def _terms_in(ours: tallymark.Subscription) -> Terms:
+    anchor_s = _seconds(ours.anchor)
+    return Terms(
+        ours.plan,
+        ours.quantity,
+        ours.state == "paused",
+        _seconds(ours.trial_ends_at),
+        _seconds(ours.ends_at),
+        None if anchor_s is None else Cycle(anchor_s, ours.term),
+    )
+
+
+def _seconds(time: dt.datetime | None) -> int | None:
+    return None if time is None else int(time.timestamp())
+
+
+def takes_away(ours: tallymark.Subscription, had: Plan, gets: Plan, quantity: int) -> bool:
+    """Return whether a plan would cost a subscription its overrides, or a part of an allowance."""
+
+    def size(allowance: Allowance | None, seats: int) -> float:
+        if allowance is None or allowance.amount is None:
+            return -1 if allowance is None else float("inf")
+        per_year = {"day": 365, "month": 12}.get(allowance.every or "", 1)
+        return allowance.amount * (seats if allowance.per_seat else 1) * per_year
+
+    return bool(ours.overrides) or any(
+        size(gets.features.get(feature), quantity) < size(allowance, ours.quantity)
+        for feature, allowance in had.features.items()
+    )
