@@ -35,7 +35,7 @@ class AsyncBillCalls(AsyncClusterCalls):
         Args:
             account: the account's name or number.
             period: "current", "last", or a month such as "2026-11", which selects the billing period whose last instant is in
-                that month.
+                that month. A period that an anchor ends during the 1st counts for the month before.
             group_by: dimension keys. Each metric's line is broken down by those keys that the metric has.
             timeout: in seconds, including retries.
 
@@ -71,7 +71,7 @@ class AsyncBillCalls(AsyncClusterCalls):
         group_by: Sequence[str] | str = (),
         timeout: float | None = None,
     ) -> AsyncIterator[Bill]:
-        """Iterate over the bills whose last instant is in `period`.
+        """Iterate over the bills that `period` selects, as for `bill`.
 
         Args:
             period: as for `bill`, or any period that `query` accepts.

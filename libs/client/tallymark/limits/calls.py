@@ -150,7 +150,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             account: the account's name or number.
             feature: the feature's code.
             period: "current" or "last" selects the current or the previous billing month. A month such as "2026-11", or any
-                period that `query` accepts, selects the billing month whose last instant is in it.
+                period that `query` accepts, selects the billing month as for `bill`.
             timeout: in seconds, including retries.
 
         Raises:

@@ -25,7 +25,10 @@ _PAGE_MAX: Final = 1_000
 
 
 class BillParams(RangeParams, frozen=True, kw_only=True):
-    """The query parameters of `/v1/bills`. The period selects the bills whose last instant lies in it."""
+    """The query parameters of `/v1/bills`. The period selects the bills whose last instant lies in it.
+
+    A bill that an anchor ends during the 1st counts for the month before.
+    """
 
     account: Annotated[
         str | None,

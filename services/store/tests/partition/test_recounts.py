@@ -56,7 +56,10 @@ class RecountedRun(Run):
                 self.write(Recount(3, [found.recount]))
 
     def measured(self, account):
-        stored = [row._replace(end_ns=row.start_ns, cost=-row.cost, over=0, withheld=0) for row in self.rows(account)]
+        stored = [
+            row._replace(end_ns=row.start_ns, cost=-row.cost, over=0, withheld=0)
+            for row in self.rows(account)
+        ]
         return stored + [
             UsageRow(one[2], one[2] + 1, one[2], 0, RATE * one[1]) for one in self.used if one[0] == account
         ]

@@ -2,9 +2,12 @@
 
 import random
 
+import msgspec
 import pytest
 
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import StoreTotals
+from tallymark_store.queries.scan.archived_files import Dropped
 
 from ..reads_helpers import (
     ACCOUNTS,
@@ -55,3 +58,20 @@ def test_a_query_that_is_planned_after_a_correction_has_a_scan_of_its_own():
     request = StoreTotals(PARTITION, SCHEMAS[0].code, ACCOUNTS[0], [(BASE + 1, BASE + DAY - 1)])
     assert reads.plan_totals(request).run() == log.reads.totals(request)
     assert (shared.is_current, shared.read().scans) == (False, [])
+
+
+@pytest.mark.ci
+def test_dropped_events_refuse_only_the_queries_that_need_them():
+    log, rng, code = random_log(1, records=5), random.Random(1), SCHEMAS[0].code
+    log.archive(rng, log.fold.applied)
+    dropped = Dropped(code, log.records[code].uid, 1, BASE, BASE + 10, 0, log.fold.applied, BASE + 10)
+    log.manifest = msgspec.structs.replace(log.manifest, dropped=(dropped,))
+    reads, shared = log.reads.sharing()
+    early, late = (
+        StoreTotals(PARTITION, code, ACCOUNTS[0], [(BASE + one, BASE + 9 * DAY)]) for one in (9, 10)
+    )
+    with pytest.raises(InvalidRequestError, match="dropped"):
+        reads.plan_totals(early)
+    planned = reads.plan_totals(late)
+    shared.read().run()
+    assert planned.result() == log.reads.totals(late)
