@@ -10,7 +10,14 @@ from tallymark_protocol.definitions.features import DefaultPlan
 from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
+from tallymark_store.ledger.rules.phases import (
+    Phase,
+    Timeline,
+    Timelines,
+    phase_at,
+    phases_before,
+    phases_from,
+)
 from tallymark_store.ledger.state import Ledger
 
 
@@ -20,18 +27,16 @@ def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:
         ledger.subscriptions.of(account),
         ledger.versions.default_plans,
     )
+    if len(timelines) == 1:  # most bills have one phase, in the default plan's group
+        ((group, timeline),) = timelines.items()
+        phase = phase_at(timeline, bill.end_ns - 1)
+        is_apart = any(one is not None and one.group != group for _, one in defaults)
+        if phase is not None and phase.plan and phase.start_ns <= bill.start_ns and not is_apart:
+            return [_line(phase, bill)]
     found: list[PlanLine] = []
     for timeline in timelines.values():
         for phase, period in _periods(timeline, bill):
-            line = PlanLine(
-                phase.plan,
-                phase.version,
-                period.start_ns,
-                period.end_ns,
-                phase.quantity,
-                bool(phase.trial_ends_ns),
-            )
-            _add(found, line)
+            _add(found, _line(phase, period))
     ends = [*(since_ns for since_ns, _ in defaults[1:]), TIME_END_NS]
     for (since_ns, plan), until_ns in zip(defaults, ends, strict=False):
         if plan is not None and since_ns < bill.end_ns and bill.start_ns < until_ns:
@@ -39,6 +44,12 @@ def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:
                 found, plan, timelines, Period(max(since_ns, bill.start_ns), min(until_ns, bill.end_ns))
             )
     return sorted((one for one in found if one.plan), key=lambda one: (one.start_ns, one.plan))
+
+
+def _line(phase: Phase, period: Period) -> PlanLine:
+    return PlanLine(
+        phase.plan, phase.version, period.start_ns, period.end_ns, phase.quantity, bool(phase.trial_ends_ns)
+    )
 
 
 def _add_default(found: list[PlanLine], plan: DefaultPlan, timelines: Timelines, within: Period) -> None:

@@ -6,18 +6,23 @@ belongs to grants, and to a default allowance that is no plan's.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import pairwise
 
 from msgspec.structs import replace
 
+from tallymark_core.library import core
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
+from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.messages import FeatureLine, PlanLine
 from tallymark_store.ledger.account_grants import DEFAULT, Source, is_payable
 from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.replay import Use, uses_of
 from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
 from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.usage_rows import read_usage_row
+from tallymark_store.ledger.versions import OWN
 
 _Figures = list[int]  # included, over, and the overage under a hard limit
 
@@ -35,56 +40,99 @@ class PlanUsage:
 
     def lines(self, plans: list[PlanLine], months: Sequence[tuple[int, FeatureLine]]) -> list[PlanLine]:
         """Return plan lines with their parts of some months, each of which comes after its feature's place."""
-        parts: list[list[FeatureLine]] = [[] for _ in plans]
+        found = [replace(line, features=[]) for line in plans]
         for place, month in months:
-            if place not in self._ledger.versions.beginnings:
-                continue
-            having = [number for number, line in enumerate(plans) if self._may_include(line, place)]
-            if len(having) == 1 and self._is_alone(plans[having[0]], place, month):
-                parts[having[0]].append(month)
-            elif having:
-                for own, figures in zip(parts, self._replayed(plans, place, month, having[-1]), strict=False):
-                    if any(figures):
-                        included, over = map(int128.to_bytes, figures[:2])
-                        own.append(replace(month, included=included, over=over, hard=figures[2]))
-        return [replace(line, features=own) for line, own in zip(plans, parts, strict=True)]
+            if place in self._ledger.versions.beginnings:
+                for line, part in self._parts(found, place, month):
+                    assert line.features is not None, "each line has got a list"
+                    line.features.append(part)
+        return found
 
-    # ------------------------------------------------------------ the ordinary bill
+    def _parts(
+        self, plans: list[PlanLine], place: int, month: FeatureLine
+    ) -> list[tuple[PlanLine, FeatureLine]]:
+        """Return the lines that have a part of a month, each with its part. The cheapest way that is exact finds them."""
+        having = [line for line in plans if self._may_include(line, place)]
+        if not having:
+            return []
+        if self._has_only_plans(place, month):
+            if len(having) == 1 and self._is_throughout(having[0], place, month):
+                return [(having[0], month)]
+            if (figures := self._by_rows(having, place, month)) is not None:
+                return _as_parts(having, month, figures)
+        return _as_parts(plans, month, self._replayed(plans, place, month, plans.index(having[-1])))
 
     def _may_include(self, line: PlanLine, place: int) -> bool:
         ledger = self._ledger
         if line.is_default:
             return any(record.plan is not None for _, record in ledger.versions.allowances(place))
-        uid, timelines = ledger.features[place].uid, ledger.subscriptions.of(self._account)
+        uid = ledger.features[place].uid
         return uid in ledger.subscriptions.plans[line.plan, line.version].allowances or any(
-            uid in phase.overrides for timeline in timelines.values() for phase in timeline
+            uid in phase.overrides
+            for timeline in ledger.subscriptions.of(self._account).values()
+            for phase in timeline
         )
 
-    def _is_alone(self, line: PlanLine, place: int, month: FeatureLine) -> bool:
-        """Return whether a line's allowance was in force for a whole month, and nothing else was."""
+    # ------------------------------------------------------------ one plan at a time
+
+    def _has_only_plans(self, place: int, month: FeatureLine) -> bool:
+        """Return whether no opening balance, grant or reservation can have a part of a month."""
         ledger = self._ledger
-        beginning = ledger.versions.beginnings[place]
-        if beginning.has_opening and month.start_ns < beginning.append_ns:
-            return False
-        if line.is_default and not ledger.subscriptions.of(self._account):
-            # The feature's time zone may give the month other bounds than the bill has.
-            defaults = (
-                ledger.versions.allowance_at(place, one).plan for one in (month.start_ns, month.end_ns - 1)
-            )
-            if not all(one and (one.code, one.version) == (line.plan, line.version) for one in defaults):
-                return False
-        elif not (
-            line.start_ns <= month.start_ns and month.end_ns <= line.end_ns and self._is_base(line, place)
-        ):
+        if self._is_opened(place, month):
             return False
         grants = ledger.tables.grants
-        for row in ledger.tables.chain(self._account, place):
-            *_, starts_ns, expires_ns, _, _, _, _, _, every, _ = grants[row].item()
-            is_grant = every != EVERY_DEFAULT and not every & EVERY_PLAN
-            if is_grant and starts_ns < month.end_ns and month.start_ns < expires_ns:
-                return False
+        kinds, following = grants["every"], grants["next"]
+        row = core.first_grant(ledger.tables.native, self._account, place)
+        while row >= 0:
+            if (every := kinds.item(row)) != EVERY_DEFAULT and not every & EVERY_PLAN:
+                grant = grants[row]
+                is_untouched = every == EVERY_ADDED and not grant["used"].any() and not any(month.over)
+                if (
+                    not is_untouched
+                    and grant["starts_ns"] < month.end_ns
+                    and month.start_ns < grant["expires_ns"]
+                ):
+                    return False
+            row = following.item(row) - 1
         settled = ledger.notes.of(self._account, place, Settled)
-        return not any(month.start_ns <= one.used_ns < month.end_ns for one in settled)
+        return not settled or not any(month.start_ns <= one.used_ns < month.end_ns for one in settled)
+
+    def _is_opened(self, place: int, month: FeatureLine) -> bool:
+        beginning = self._ledger.versions.beginnings[place]
+        return beginning.has_opening and month.start_ns < beginning.append_ns
+
+    def _is_throughout(self, line: PlanLine, place: int, month: FeatureLine) -> bool:
+        """Return whether a line's allowance took the place of the default allowance for a whole month."""
+        if line.start_ns <= month.start_ns and month.end_ns <= line.end_ns:
+            return self._is_base(line, place)
+        if not line.is_default or self._ledger.subscriptions.of(self._account):
+            return False
+        # The feature's time zone may give the month other bounds than the bill has.
+        defaults = (
+            self._ledger.versions.allowance_at(place, one).plan for one in (month.start_ns, month.end_ns - 1)
+        )
+        return all(one and (one.code, one.version) == (line.plan, line.version) for one in defaults)
+
+    def _by_rows(self, plans: list[PlanLine], place: int, month: FeatureLine) -> list[_Figures] | None:
+        """Return the figures of base plans that follow each other, from the usage rows; None where the rows don't tell."""
+        ledger, found = self._ledger, [[0, 0, 0] for _ in plans]
+        if any(one.end_ns > later.start_ns for one, later in pairwise(plans)) or not all(
+            self._is_base(line, place) for line in plans
+        ):
+            return None
+        if ledger.is_stale(self._account, place):
+            return None
+        usages, starts = ledger.tables.usages, [line.start_ns for line in plans]
+        times = usages["start_ns"]
+        for number in ledger.tables.usage_chain(core.first_grant(ledger.tables.native, self._account, place)):
+            if month.start_ns <= times.item(number) < month.end_ns:
+                row = read_usage_row(usages, number)
+                at = bisect_right(starts, row.start_ns) - 1
+                if at < 0 or row.last_ns >= plans[at].end_ns or row.source != OWN:
+                    return None
+                for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
+                    found[at][column] += amount
+        return found if tuple(map(sum, zip(*found, strict=True))) == _totals(month) else None
 
     def _is_base(self, line: PlanLine, place: int) -> bool:
         """Return whether a line's plan includes a feature, and takes the place of its default allowance."""
@@ -108,10 +156,7 @@ class PlanUsage:
                     figures = found[self._line_of_overage(plans, place, use)]
                     figures[1] += use.over
                     figures[2] += use.hard
-        totals = int128.from_bytes(month.included), int128.from_bytes(month.over), month.hard
-        beginning = self._ledger.versions.beginnings[place]
-        is_opened = beginning.has_opening and month.start_ns < beginning.append_ns
-        _fit(found, totals, -1 if is_opened else last)
+        _fit(found, _totals(month), -1 if self._is_opened(place, month) else last)
         return found
 
     def _line_of(self, plans: list[PlanLine], place: int, source: Source, time_ns: int) -> int:
@@ -142,6 +187,20 @@ class PlanUsage:
             is_hard = not is_payable([source], use.time_ns)
             ranked.append((is_hard, number < 0, not replaces_default(source.every), number))
         return min(ranked)[-1] if ranked else -1
+
+
+def _as_parts(
+    plans: list[PlanLine], month: FeatureLine, figures: list[_Figures]
+) -> list[tuple[PlanLine, FeatureLine]]:
+    return [
+        (line, replace(month, included=int128.to_bytes(included), over=int128.to_bytes(over), hard=hard))
+        for line, (included, over, hard) in zip(plans, figures, strict=False)
+        if included or over or hard
+    ]
+
+
+def _totals(month: FeatureLine) -> tuple[int, int, int]:
+    return int128.from_bytes(month.included), int128.from_bytes(month.over), month.hard
 
 
 def _fit(parts: list[_Figures], totals: tuple[int, int, int], last: int) -> None:
