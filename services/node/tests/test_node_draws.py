@@ -106,6 +106,7 @@ async def test_an_add_on_that_lapses_is_used_before_a_plan_that_rolls_over(site)
     assert [(await site.client.entitlement(one, "api")).rolled_over for one in orders] == [75] * 3
 
 
+@pytest.mark.long
 async def test_credits_are_used_between_the_parts_of_a_plan_that_expire_before_and_after_them(site):
     await site.client.plans.create(
         Plan("capped", {"api": Allowance(100, rollover=Rollover(max=30, months=2))})
@@ -196,6 +197,7 @@ async def test_settled_usage_gets_only_what_was_left_and_follows_late_events_and
     assert (await site.left(), await site.month(6)) == (90, (10, 0))
 
 
+@pytest.mark.long
 async def test_a_queued_settlement_counts_by_its_time_after_an_outage_longer_than_the_reservation(site):
     times = {"in-time": at(6, 1, 0, 2), "too-late": at(6, 1, 0, 40)}
     for account in times:
@@ -216,6 +218,7 @@ async def test_a_queued_settlement_counts_by_its_time_after_an_outage_longer_tha
     assert [await site.month(6, account) for account in times] == [(50, 1), (0, 51)]
 
 
+@pytest.mark.long
 async def test_a_reservation_that_outlasts_nothing_leaves_no_note(site):
     await site.client.subscribe("acme", "plain")
     await site.client.hold("acme", "api", 60, id="job")

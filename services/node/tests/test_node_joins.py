@@ -540,6 +540,13 @@ def test_corrections_follow_the_credits_through_many_joins(client, code, old, ne
     assert left(client, code, old, new, third) == [600, 0, 0]
 
 
+@pytest.fixture
+def earlier_joins(monkeypatch):
+    """Have joins leave no note, as before rules 13, so that a moved grant can get a new amount."""
+    monkeypatch.setattr("tallymark_store.ledger.grant_changes._note_move", lambda *_: None)
+
+
+@pytest.mark.usefixtures("earlier_joins")
 def test_the_use_of_a_reopened_grant_is_not_taken_from_its_moved_credits(client, code, old, new):
     sell(client, code)
     client.grant(old, code, 100, id="pack")
@@ -601,6 +608,7 @@ def test_a_void_follows_credits_that_were_used_up_between_two_joins(client, code
         ("50 rejoin", [0, 90], [0, 120]),
     ],
 )
+@pytest.mark.usefixtures("earlier_joins")
 def test_a_correction_counts_once_after_a_grant_is_reopened(client, code, old, new, steps, before, after):
     """A number is a new amount for the moved grant. The void returns 30, or 70 after the amendment."""
     sell(client, code)
@@ -622,6 +630,23 @@ def test_a_correction_counts_once_after_a_grant_is_reopened(client, code, old, n
     assert left(client, code, old, new) == before
     client.void(old, code, id="job")
     assert left(client, code, old, new) == after
+
+
+def test_moved_credits_pay_an_open_reservation_and_change_only_where_they_are(client, code, old, new):
+    sell(client, code)
+    client.grant(old, code, 100, id="pack")
+    client.hold(old, code, 40, id="job")
+    client.accounts.join(old, into=new)
+    client.settle(old, code, "job", {code: 30})
+    client.ingest(Event(new, code, 0, id="nothing"))
+    client.void(new, code, id="nothing")  # compares the moved credits at once
+    assert left(client, code, old, new) == [0, 70]
+    for terms in ({"amount": 50}, {"amount": 0}, {"expires_at": "2100-01-01T00:00:00Z"}):
+        with pytest.raises(InvalidRequestError, match="a join has moved its credits"):
+            client.change_grant(old, code, "pack", **terms)
+    (moved,) = client.grants(new, code)
+    client.change_grant(new, code, moved.id, amount=20)
+    assert left(client, code, old, new) == [0, 20]
 
 
 def test_the_joins_that_move_credits_of_an_account_are_limited(client, code, old, new, monkeypatch):

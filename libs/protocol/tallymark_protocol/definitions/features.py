@@ -51,6 +51,7 @@ EVERY_ADDED: Final = 5
 EVERY_PLAN: Final = 8  # added to 0 to 3: the grant follows from a subscription
 EVERY_ADD_ON: Final = 16  # added to that: the grant adds to the default allowance
 
+JOIN_PREFIX: Final = "join/"  # of the ids of the events that move credits
 _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
 
@@ -493,6 +494,11 @@ def hold_of(properties: Mapping[str, str]) -> Hold | None:
     hold = Hold(int(amount), int(for_ns), of_usage)
     is_right = hold.amount <= limits.VALUE_MAX and hold.for_ns <= limits.RESERVED_SECONDS_MAX * SECOND_NS
     return hold if is_right else None
+
+
+def is_of_join(event_id: bytes) -> bool:
+    """Return whether an event of a grants metric is a step by which a join moves credits. Its id is in the typed form."""
+    return event_id.startswith(encode_event_id(JOIN_PREFIX))
 
 
 def ended_by(properties: Mapping[str, str]) -> bytes:

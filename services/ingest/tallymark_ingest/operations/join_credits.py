@@ -27,6 +27,7 @@ from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import (
+    JOIN_PREFIX,
     UNLIMITED,
     change_event,
     grant_event,
@@ -348,7 +349,7 @@ async def _revise(
 
 
 class _Reopening(NamedTuple):
-    """The amounts that a grant has got after its move."""
+    """The amounts that a grant has got after its move. The ledger refuses them if the move was made under rules 13."""
 
     amount: int | None  # the usage that the grant, or its next move, accounts for; None: all usage
     highest: int  # of the amounts
@@ -369,7 +370,7 @@ async def _reopening(grants: _Grants, made: StoredEvent, name: str) -> _Reopenin
             continue
         if event_id.startswith(f"{name}/added/"):
             added.setdefault(event_id, int(event.value))
-        elif terms.amount == 0 and event_id.startswith("join/"):
+        elif terms.amount == 0 and event_id.startswith(JOIN_PREFIX):
             has_moved_again = True
         elif terms.amount is not None:
             amount = None if terms.amount == UNLIMITED or has_moved_again else terms.amount
@@ -413,7 +414,7 @@ async def _revisions(grants: _Grants, made: StoredEvent) -> list[int]:
 
 def _name_of(join: JoinInfo | JoinRecord, credit: JoinCredit) -> str:
     """Return the id of the grant that a join makes."""
-    return f"join/{join.account_id}/{(join.changes + 1) // 2}/{credit.offset}"
+    return f"{JOIN_PREFIX}{join.account_id}/{(join.changes + 1) // 2}/{credit.offset}"
 
 
 async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tuple[int, int]:

@@ -9,11 +9,11 @@ from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
-from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, terms_of
+from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, is_of_join, terms_of
 from tallymark_store.ledger import draws
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.grant_events import GrantEvents, key_of
-from tallymark_store.ledger.notes import FormerTerms, Revised, revised_amount
+from tallymark_store.ledger.notes import FormerTerms, Moved, Revised, revised_amount
 from tallymark_store.ledger.settlements import held_by
 
 if TYPE_CHECKING:
@@ -81,7 +81,22 @@ def take_other(
                 _revise(ledger, row, terms.revised, offset)
             else:
                 _change(ledger, row, terms, offset, append_ns, is_exact=is_exact)
+                if terms.amount == 0 and is_of_join(event.id) and append_ns >= ledger.terms_ns:
+                    _note_move(ledger, row, offset)
             draws.review(ledger, [event.account], place, offset, append_ns)
+
+
+def has_moved(ledger: Ledger, row: int) -> bool:
+    """Return whether a join has moved the rest of a grant to another account."""
+    grant = ledger.tables.grants[row]
+    moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), Moved)
+    return any(one.grant == grant["offset"] for one in moved)
+
+
+def _note_move(ledger: Ledger, row: int, offset: int) -> None:
+    grant = ledger.tables.grants[row]
+    if (place := int(grant["feature"])) in ledger.versions.beginnings:
+        ledger.notes.add(Moved(offset, int(grant["account"]), place, int(grant["offset"])))
 
 
 def _change(ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool) -> None:

@@ -70,8 +70,14 @@ class Settled(_Note, frozen=True, tag="settled"):
     amount: int  # reserved and used
 
 
-Note = Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
-N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled)
+class Moved(_Note, frozen=True, tag="moved"):
+    """A join has moved the rest of a grant to another account. Its amount and its expiry would change nothing there."""
+
+    grant: int  # as in `FormerTerms`
+
+
+Note = Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
+N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved)
 
 
 def revised_amount(amount: int, difference: int) -> int:

@@ -25,7 +25,7 @@ from tallymark_protocol.chunks.single_events import (
     read_event,
     taking_columns,
 )
-from tallymark_protocol.definitions.features import UNLIMITED, hold_of, terms_of
+from tallymark_protocol.definitions.features import UNLIMITED, hold_of, is_of_join, terms_of
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, CapRefusal, ChunkOutcome, RefusalRow
 from tallymark_protocol.periods.boundaries import DAY_NS
@@ -35,6 +35,7 @@ from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.ledger.balances import PAST, PRESENT, Standing
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.draw_tables import Drawing, event_cost
+from tallymark_store.ledger.grant_changes import has_moved
 from tallymark_store.ledger.windows import NOTHING
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusals
@@ -106,7 +107,12 @@ def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
     ):
         return int(Reason.INVALID_GRANT)
     row = ledger.find(event.account, place, key_of(event.account, ledger.features[place].uid, terms.changes))
-    return _ACCEPTED if row >= 0 else int(Reason.UNKNOWN_GRANT)
+    if row < 0:
+        return int(Reason.UNKNOWN_GRANT)
+    changes_credits = terms.amount is not None or terms.expires_ns is not None
+    if changes_credits and not is_of_join(event.id) and has_moved(ledger, row):
+        return int(Reason.INVALID_GRANT)
+    return _ACCEPTED
 
 
 # ---------------------------------------------------------------- events that take
