@@ -717,8 +717,11 @@ class Cap:
     VALUES_MAX: int
     VALUE_BYTES: int
     ALERTS_MAX: int
-    AMOUNT: int
     WINDOW: int
+    PLAN_MONTH: int
+    PLAN_MONTH_START: int
+    PLAN_MONTH_END: int
+    AMOUNT: int
     LENGTH_NS: int
     ZONE: int
     IS_OF_OVERAGE: int

@@ -160,11 +160,16 @@ static tm_interval month_window(const tm_ledger *ledger, const use *event) {
     return own.is_own ? own.month : (tm_interval){calendar.start, min_i64(calendar.end, own.month.end)};
 }
 
+static bool is_monthly(const tm_cap *rule) {
+    return rule->window == WINDOW_MONTH || rule->window == WINDOW_PLAN_MONTH;
+}
+
 /* Return the window that an event would begin. */
 static tm_interval cap_window(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event) {
     int64_t now = event->append_ns;
     if (rule->window == WINDOW_FIRST_USE) return (tm_interval){now, now + rule->length_ns};
     if (rule->window == WINDOW_MONTH) return month_window(ledger, event);
+    if (rule->window == WINDOW_PLAN_MONTH) return rule->plan_month;
     const int64_t *zone = zone_at(ledger->billings, event->account, now);
     tm_interval days = local_days(zone ? zone : caps->zones + rule->zone, now, rule->window == WINDOW_WEEK);
     if (rule->window != WINDOW_CLOCK) return days;
@@ -188,6 +193,7 @@ static bool awaits_recount(const tm_ledger *ledger, const use *event) {
 
 static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
     if (!count || count->tally.end_ns <= event->append_ns) return false;
+    if (rule->window == WINDOW_PLAN_MONTH) return count->tally.since_ns >= rule->plan_month.start;
     return rule->window != WINDOW_MONTH || count->tally.since_ns >= month_window(ledger, event).start;
 }
 
@@ -206,6 +212,9 @@ static tm_tally tally_of(
     bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
     if (is_running(ledger, rule, event, count)) {
         tm_tally tally = count->tally;
+        bool has_digest = rule->shape.lo || rule->shape.hi;
+        if (has_digest && is_monthly(rule)) /* a new anchor may have moved the month's end */
+            tally.end_ns = cap_window(caps, ledger, rule, event).end;
         if (is_of_month && !awaits_recount(ledger, event))
             tally.used = max_i64(tally.used, month_usage(ledger, rule, event));
         return tally;
@@ -468,5 +477,5 @@ void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uin
     tm_tally tally = tally_of(caps, ledger, own, &event, count);
     found[0] = tally.used;
     found[1] = own->window == WINDOW_FIRST_USE && !is_running(ledger, own, &event, count) ? 0 : tally.end_ns;
-    found[2] = own->window == WINDOW_MONTH ? month_window(ledger, &event).start : 0;
+    found[2] = is_monthly(own) ? cap_window(caps, ledger, own, &event).start : 0;
 }

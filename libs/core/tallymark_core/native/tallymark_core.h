@@ -1111,7 +1111,7 @@ typedef struct {
 #define TEXT_VALUES 0xFFFFFFFEu              /* how many values have a count; without a shape, how many alerts */
 #define TEXT_ASSIGNED 0xFFFFFFFFu            /* no count, but an account's rules: see `tm_assign_caps` */
 
-enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE };
+enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE, WINDOW_PLAN_MONTH };
 enum { CAPS_NEED_RULES = 1, CAPS_NEED_ROOM = 2, CAPS_REFUSED = 3 };
 enum { REFUSED_FULL = 1, REFUSED_TOO_LARGE = 2, REFUSED_MISSING = 3, REFUSED_LATE = 4, REFUSED_VALUES = 5 };
 
@@ -1128,8 +1128,9 @@ typedef struct {
     int64_t values_max;  /* of an account in a window */
     int64_t value_bytes; /* a value counts once more for each so many bytes; 0: it counts once */
     int64_t alerts_max;  /* of all rules of an account that have this limit; 0: there is none */
-    int64_t amount;
     int64_t window;
+    tm_interval plan_month; /* the running one, for WINDOW_PLAN_MONTH */
+    int64_t amount;
     int64_t length_ns;
     int64_t zone; /* where the feature's zone lies in `zones` */
     int64_t is_of_overage;

@@ -25,6 +25,7 @@ def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int)
     ledger.urgent = {}
     if ledger.features:
         ledger.tables.use(billings=ledger.billings.native)
+        ledger.follow_caps(account, set())
     for place, record in enumerate(ledger.features):
         if record.books is None or not (rows := list(ledger.tables.chain(account, place))):
             continue

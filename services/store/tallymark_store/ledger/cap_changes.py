@@ -36,7 +36,7 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
         if (one.by_customer, one.cap.code) != (call.by_customer, call.code)
         or (call.expires_ns and not one.expires_ns)
     ]
-    held, _ = caps_of(record, ledger.subscriptions, old, call.account_id, now_ns)
+    held, _ = caps_of(record, ledger.subscriptions, ledger.billings, old, call.account_id, now_ns)
     others = [one for one in held if one.source != "customer"]
     if call.cap is not None:
         new.append(OwnCap(call.cap, call.expires_ns, call.by_customer))

@@ -39,7 +39,9 @@ def correct_counts(ledger: Ledger, changes: Iterable[ChangedUse], offset: int, a
     rule, place = 0, -1
     for change in changes:
         if caps.is_exact:
-            held = [_MONTH, *_held_when_stored(ledger, change)]
+            held = _held_when_stored(ledger, change)
+            if not any(one.month for one in held):
+                held.append(_MONTH)
         else:  # earlier rules go by the present caps
             held = (
                 caps.held_by(change.account, change.place, append_ns) if change.place in caps.places else []
@@ -56,7 +58,7 @@ def _held_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
     if record is None or change.offset == OF_LOAD:
         return []
     own = ledger.account_caps.at(change.account, uid, change.offset)
-    return caps_of(record, ledger.subscriptions, own, change.account, change.stored_ns)[0]
+    return caps_of(record, ledger.subscriptions, ledger.billings, own, change.account, change.stored_ns)[0]
 
 
 def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:

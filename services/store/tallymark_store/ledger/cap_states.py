@@ -62,7 +62,7 @@ class _Reading:
         rows: Ints = np.flatnonzero(counts["account"] == np.uint64(account))
         own = counts[rows]
         is_running = (own["end_ns"] > now_ns) & (own["since_ns"] >= since_ns) & (own["text"] < TEXT_SHARED)
-        shape = digest_shape(held.cap, ledger.features[place].uid)
+        shape = digest_shape(held.cap, ledger.features[place].uid, held.month)
         self.rows = rows[is_running & (has_shape(own, shape) | has_shape(own, Shape(shape.checksum)))]
         self.counts: Rows = counts[self.rows]
 

@@ -186,13 +186,13 @@ class Ledger:
             uid for caps in self.account_caps.by_account.values() for uid in caps
         } | self.subscriptions.capped
         if uids and self.caps is None and self.feature_log:
-            self.caps = Caps(self.tables, self.subscriptions, self.account_caps, self._salt)
+            self.caps = Caps(self.tables, self.subscriptions, self.billings, self.account_caps, self._salt)
         if self.caps is not None:
             self.caps.use_features(self.features, uids, is_exact=self._has_exact_caps)
 
     def restore_counts(self, counts: Rows, texts: Bytes) -> None:
         """Take the counts of a checkpoint. They may be of caps that were removed since."""
-        self.caps = Caps(self.tables, self.subscriptions, self.account_caps, self._salt)
+        self.caps = Caps(self.tables, self.subscriptions, self.billings, self.account_caps, self._salt)
         self.caps.counts.fill(counts, texts)
         self._use_caps()
 

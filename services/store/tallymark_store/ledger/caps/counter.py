@@ -15,6 +15,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import C_EVENTS
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
+from tallymark_store.fold.billings import Billings
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
 from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of
@@ -51,6 +52,7 @@ class Caps:
     Args:
         tables: of the ledger.
         subscriptions: of its accounts.
+        billings: of its accounts.
         own: the caps of single accounts.
         salt: of the process's tables.
 
@@ -60,11 +62,14 @@ class Caps:
         is_exact: whether the log's rules are those of `EXACT_CAPS` or later.
     """
 
-    def __init__(self, tables: Tables, subscriptions: Subscriptions, own: AccountCaps, salt: int) -> None:
+    def __init__(
+        self, tables: Tables, subscriptions: Subscriptions, billings: Billings, own: AccountCaps, salt: int
+    ) -> None:
         self.counts = Counts(salt)
         self.places: frozenset[int] = frozenset()
         self._tables = tables
         self._subscriptions = subscriptions
+        self._billings = billings
         self._own = own
         self._features: Sequence[FeatureRecord] = ()
         self.is_exact = False
@@ -123,7 +128,9 @@ class Caps:
 
     def _caps_of(self, account: int, place: int, now_ns: int) -> tuple[list[HeldCap], int]:
         record = self._features[place]
-        return caps_of(record, self._subscriptions, self._own.of(account, record.uid), account, now_ns)
+        return caps_of(
+            record, self._subscriptions, self._billings, self._own.of(account, record.uid), account, now_ns
+        )
 
     def _first_rule(self, account: int, place: int, now_ns: int) -> tuple[int, int]:
         """Return where an account's rules begin, and until when they hold."""

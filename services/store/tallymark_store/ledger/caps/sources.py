@@ -14,8 +14,11 @@ from tallymark_protocol.messages import CapSource
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.billings import Billings
 from tallymark_store.ledger.records import OwnCap, SetCaps
-from tallymark_store.ledger.rules.phases import phases_from
+from tallymark_store.ledger.rules.cap_months import PlanMonth, plan_month
+from tallymark_store.ledger.rules.phases import Timeline, phases_from
+from tallymark_store.ledger.rules.terms import Calendar
 from tallymark_store.ledger.subscriptions import Subscriptions
 
 OwnCaps = Mapping[int, list[OwnCap]]  # of one account, by the uid of a feature; replaced, and never changed
@@ -28,6 +31,7 @@ class HeldCap(NamedTuple):
     cap: Cap
     source: CapSource
     expires_ns: int = 0
+    month: PlanMonth | None = None  # of a monthly cap that follows a subscription
 
 
 class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -252,45 +256,63 @@ def _without_values(labels: Mapping[int, Label]) -> dict[int, Label]:
 
 
 def caps_of(
-    record: FeatureRecord, subscriptions: Subscriptions, own: Sequence[OwnCap], account: int, now_ns: int
+    record: FeatureRecord,
+    subscriptions: Subscriptions,
+    billings: Billings,
+    own: Sequence[OwnCap],
+    account: int,
+    now_ns: int,
 ) -> tuple[list[HeldCap], int]:
     """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
 
     A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the account's, and the account's
-    with an end. A customer's caps replace nothing.
+    with an end. A customer's caps replace nothing. An account's cap has the months of the plan's cap that it replaces.
     """
     found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
-    timelines = [phases_from(one, now_ns) for _, one in sorted(subscriptions.of(account).items())]
-    found |= {
-        (False, cap.code): HeldCap(cap, "plan") for cap in _of_plans(record, subscriptions, account, now_ns)
-    }
+    for cap, timeline in _of_plans(record, subscriptions, account, now_ns):
+        month = None
+        if timeline and _follows_plan(cap):
+            month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
+        found[False, cap.code] = HeldCap(cap, "plan", month=month)
+    months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]
     for one in sorted(running, key=lambda one: one.expires_ns > 0):
-        found[one.by_customer, one.cap.code] = HeldCap(
-            one.cap, "customer" if one.by_customer else "account", one.expires_ns
-        )
+        key = one.by_customer, one.cap.code
+        month = months.get(key) if _follows_plan(one.cap) else None
+        found[key] = HeldCap(one.cap, "customer" if one.by_customer else "account", one.expires_ns, month)
+    timelines = [phases_from(one, now_ns) for one in subscriptions.of(account).values()]
     changes = [
         *(phase.start_ns for phases in timelines for phase in phases[:2]),
         *(one.expires_ns for one in running),
+        *(month.period.end_ns for month in months.values()),
     ]
+    if any(one.source != "feature" and _follows_plan(one.cap) for one in found.values()) and timelines:
+        # A subscription's next month may differ from the next billing month.
+        changes.append(Calendar(billings.months_of(account), record.zone).month_at(now_ns).end_ns)
     return [found[key] for key in sorted(found)], min(
         (one for one in changes if one > now_ns), default=TIME_END_NS
     )
 
 
+def _follows_plan(cap: Cap) -> bool:
+    """Return whether a plan's cap counts in its subscription's months. A budget limits a bill, so it keeps the bill's month."""
+    return cap.every == "month" and cap.counts == "usage"
+
+
 def _of_plans(
     record: FeatureRecord, subscriptions: Subscriptions, account: int, now_ns: int
-) -> Iterator[Cap]:
-    of_base, of_add_ons = list[Allowance](), list[Allowance]()
+) -> Iterator[tuple[Cap, Timeline]]:
+    """Yield the caps of an account's plans, each with its subscription's timeline, which is empty for the default plan."""
+    of_base, of_add_ons = list[tuple[Allowance, Timeline]](), list[tuple[Allowance, Timeline]]()
     for _, timeline in sorted(subscriptions.of(account).items()):
         for phase in phases_from(timeline, now_ns)[:1]:
             if phase.plan and phase.start_ns <= now_ns:
                 plan = subscriptions.plans[phase.plan, phase.version]
                 allowances = plan.allowances.get(record.uid), phase.overrides.get(record.uid)
                 (of_add_ons if plan.record.plan.kind == "add_on" else of_base).extend(
-                    one for one in allowances if one is not None
+                    (one, timeline) for one in allowances if one is not None
                 )
     if not of_base and record.plan is not None:
-        of_base.append(record.plan.allowance)
-    for allowance in (*of_base, *of_add_ons):
-        yield from allowance.caps
+        of_base.append((record.plan.allowance, ()))
+    for allowance, timeline in (*of_base, *of_add_ons):
+        yield from ((cap, timeline) for cap in allowance.caps)

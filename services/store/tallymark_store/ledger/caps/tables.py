@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import struct
+import zlib
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -16,8 +18,9 @@ from tallymark_protocol.definitions.features import UNLIMITED, FeatureRecord
 from tallymark_protocol.model import Cap
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.ledger.caps.sources import HeldCap
+from tallymark_store.ledger.rules.cap_months import PlanMonth
 
-_WINDOWS: Final = ("clock", "day", "week", "month", "first_use")  # in the order of the core
+_WINDOWS: Final = ("clock", "day", "week", "month", "first_use", "plan_month")  # in the order of the core
 RULE_BYTES: Final = 8 * layouts.Cap.WORDS
 
 
@@ -29,16 +32,31 @@ class Shape(NamedTuple):
     hi: int = 0
 
 
-def digest_shape(cap: Cap, feature_uid: int) -> Shape:
+def digest_shape(cap: Cap, feature_uid: int, month: PlanMonth | None = None) -> Shape:
     """Return a cap's shape with its digest."""
     halves = struct.unpack("<2q", shape_of(cap, feature_uid).to_bytes(16))
-    return Shape(shape_checksum(cap, feature_uid), *halves)
+    return _in_month(Shape(shape_checksum(cap, feature_uid), *halves), month)
+
+
+def _in_month(shape: Shape, month: PlanMonth | None) -> Shape:
+    """Return the shape that a cap has in a subscription's month."""
+    if month is None or not month.key:
+        return shape
+    digest = hashlib.blake2b(struct.pack("<4q", *shape, month.key), digest_size=16).digest()
+    return Shape(zlib.crc32(digest) or 1, *struct.unpack("<2q", digest))
 
 
 class _Encoded(NamedTuple):
     cap: Cap
     shape: Shape
+    window: int  # as in the core
     fields: list[int]  # of its rule, from the amount on
+
+
+class _Rule(NamedTuple):
+    number: int  # of the encoded cap
+    is_customers: bool
+    month: PlanMonth | None
 
 
 class _Table:
@@ -76,8 +94,7 @@ class CapRules:
             tuple[int, bytes], int
         ] = {}  # by feature and encoded cap, its place in `_encoded`
         self._encoded: list[_Encoded] = []
-        # By the numbers of its caps, each with whether it is the customer's, the first rule of a set.
-        self._sets: dict[tuple[tuple[int, bool], ...], int] = {}
+        self._sets: dict[tuple[_Rule, ...], int] = {}  # the first rule of each set
         self._zones_of: dict[int, int] = {}
         self._rules = _Table(np.int64, layouts.Cap.WORDS)
         self._amounts = _Table(np.int64, layouts.Price.WORDS)
@@ -97,28 +114,34 @@ class CapRules:
 
     def first_rule(self, record: FeatureRecord, held: Sequence[HeldCap]) -> int:
         """Return where the rules of a feature's caps begin. The arrays may be other ones afterwards."""
-        key = tuple((self._number_of(record, one.cap), one.source == "customer") for one in held)
+        key = tuple(
+            _Rule(self._number_of(record, one.cap), one.source == "customer", one.month) for one in held
+        )
         if key not in self._sets:
-            ordered = sorted(
-                ((self._encoded[number], is_customers) for number, is_customers in key),
-                key=lambda one: one[0].shape,
-            )
-            shared = {one.shape for one, is_customers in ordered if not is_customers}
-            rows = [
-                [
-                    *one.shape,
-                    *self._limits(is_customers=is_customers, is_shared=one.shape in shared),
-                    *one.fields,
-                ]
-                for one, is_customers in ordered
-            ]
+            ordered = sorted(key, key=self._shape_of)
+            shared = {self._shape_of(one) for one in ordered if not one.is_customers}
+            rows = [self._row_of(one, is_shared=self._shape_of(one) in shared) for one in ordered]
             self._sets[key] = self._rules.add([*rows, [0] * layouts.Cap.WORDS])[0]
             self.held += [
-                HeldCap(one.cap, "customer" if is_customers else "account") for one, is_customers in ordered
+                HeldCap(self._encoded[one.number].cap, "customer" if one.is_customers else "account")
+                for one in ordered
             ]
             self.held.append(None)
             self.size += RULE_BYTES * (len(rows) + 1)
         return self._sets[key]
+
+    def _shape_of(self, rule: _Rule) -> Shape:
+        return _in_month(self._encoded[rule.number].shape, rule.month)
+
+    def _row_of(self, rule: _Rule, *, is_shared: bool) -> list[int]:
+        encoded = self._encoded[rule.number]
+        window = (
+            (encoded.window, 0, 0)
+            if rule.month is None
+            else (_WINDOWS.index("plan_month"), rule.month.period.start_ns, rule.month.period.end_ns)
+        )
+        bounds = self._limits(is_customers=rule.is_customers, is_shared=is_shared)
+        return [*self._shape_of(rule), *bounds, *window, *encoded.fields]
 
     def _limits(self, *, is_customers: bool, is_shared: bool) -> tuple[int, int, int]:
         """Return a rule's `values_max`, `value_bytes` and `alerts_max`. A customer never limits another cap's count."""
@@ -134,7 +157,10 @@ class CapRules:
             self._numbers[key] = len(self._encoded)
             self._encoded.append(
                 _Encoded(
-                    cap, shape if self._is_exact else Shape(shape.checksum), self._fields_of(record, cap)
+                    cap,
+                    shape if self._is_exact else Shape(shape.checksum),
+                    _WINDOWS.index(window_of_cap(cap).kind),
+                    self._fields_of(record, cap),
                 )
             )
             self.size += len(key[1])
@@ -153,7 +179,6 @@ class CapRules:
         named = sorted(cap.amounts, key=lambda text: (len(text.encode()), text.encode()))
         return [
             _amount(cap.amount),
-            _WINDOWS.index(window.kind),
             window.length_ns,
             self._zones_of[record.uid],
             cap.counts == "overage",

@@ -1,0 +1,51 @@
+"""The months in which a plan's monthly caps count: those of its subscription, as for its allowances (ADR 47). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.ledger.rules.phases import Phase, Timeline, phases_before, phases_from
+from tallymark_store.ledger.rules.terms import MONTH, Calendar, Cycle, Periods, with_cycle, with_remainder
+
+
+class PlanMonth(NamedTuple):
+    """A subscription's running month, whose usage isn't that of the account's billing month."""
+
+    period: Period
+    # Separates its counts from those of other months that run at the same time. 0: it begins with a billing month, and shares the counts.
+    key: int
+
+
+def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth | None:
+    """Return the month of the subscription that holds at an instant; None if the account's billing month stands for it."""
+    phases = phases_before(timeline, now_ns + 1)
+    if not any(phase.anchor_ns or phase.trial_starts_ns or phase.is_contract_end for phase in timeline):
+        return None
+    if (phase := phases[-1]).trial_starts_ns:
+        trial = Period(phase.trial_starts_ns, phase.trial_ends_ns)
+        month = with_remainder(Periods(calendar, MONTH, with_cycle((), phase, MONTH)), now_ns, trial)
+        return PlanMonth(month, -month.start_ns)
+    month = _paid_month(timeline, calendar, now_ns)
+    has_trial = any(one.trial_starts_ns for one in phases_from(phases, month.start_ns))
+    if month == calendar.month_at(now_ns) and not has_trial:
+        return None
+    begins_with_a_bill = calendar.month_at(month.start_ns).start_ns == month.start_ns
+    return PlanMonth(month, 0 if begins_with_a_bill else month.start_ns)
+
+
+def _paid_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> Period:
+    paid: list[Phase] = []
+    for phase in reversed(phases_before(timeline, now_ns + 1)):
+        if phase.paid is None:
+            break
+        paid.append(phase.paid)
+    cycles: Sequence[Cycle] = ()
+    for phase in reversed(paid):
+        cycles = with_cycle(cycles, phase, MONTH)
+    months = Periods(calendar, MONTH, cycles)
+    end = next((phase for phase in phases_from(timeline, now_ns) if not phase.plan), None)
+    if end is None or not end.is_contract_end:
+        return months.at(now_ns)
+    return with_remainder(months, now_ns, Period(paid[-1].start_ns, end.start_ns))
