@@ -93,6 +93,21 @@ async def test_a_void_gives_back_what_was_counted_though_the_cap_was_away(site, 
     assert await site.used() == {"daily": 32}
 
 
+async def test_settled_usage_goes_back_to_the_member_of_its_reservation(site):
+    client = site.client
+    await site.define(MEMBER)
+    await send(site, 64, "of nobody")
+    for amount in (1, 2, 4):
+        assert await client.hold("acme", "api", 9, id=f"job/{amount}", properties={"member": "ann"})
+        await client.settle("acme", "api", f"job/{amount}", {"calls": amount})
+    assert (await client.void("acme", "calls", id="api/job/1/settled")).event.properties == {}
+    await correct(site, "failed job", id_prefix="api/job/2/")
+    assert (await used_by_members(site), await site.used()) == ({"ann": 4}, {"member": 64})
+    await client.corrections.revert("calls", "failed job")
+    await client.amend("acme", "calls", id="api/job/4/settled", value=8)
+    assert (await used_by_members(site), await site.used()) == ({"ann": 10}, {"member": 64})
+
+
 async def test_a_monthly_cap_follows_a_load_out_of_the_month(site):
     client = site.client
     await site.define(DAILY, MONTHLY)

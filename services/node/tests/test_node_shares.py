@@ -113,6 +113,7 @@ def test_a_share_ends_once_its_terms_no_longer_cover_it(client, share, api):
     client.grant("payer", "credits", 1)
     of_plans = {
         "cancelled": lambda name: client.cancel(name, when="now"),
+        "paused": client.pause,
         "downgraded": lambda name: client.subscribe(name, "little", when="now"),
         "newly capped": lambda name: client.caps.set(name, "credits", Cap("stop", 10**9, "day")),
         "erased": client.accounts.erase,

@@ -18,6 +18,9 @@ AMENDED: Final = "tallymark.amended"  # another event is stored in place of the 
 AMENDS: Final = "amends "
 UNDECLARED: Final = "tallymark.undeclared."  # a value in place of one that wasn't declared, with a number
 WAS: Final = "tallymark.was."  # has the value that wasn't declared, by the same number
+RESERVED: Final = (
+    "tallymark.reserved."  # before the key of a property that caps took from the event's reservation
+)
 _DERIVED_ID: Final = re.compile(r"(?:amends|again) [0-9]+:([0-9]{1,18})(?: by |$)")
 
 
@@ -74,11 +77,24 @@ def copy_properties(
 
 def voided_properties(copy: Mapping[str, str]) -> dict[str, str]:
     """Return the properties of the voided event, given those of its copy."""
-    properties = {key: value for key, value in copy.items() if key not in {PLACE, STORED, REASON, AMENDED}}
+    properties = {
+        key: value
+        for key, value in copy.items()
+        if key not in {PLACE, STORED, REASON, AMENDED} and not key.startswith(RESERVED)
+    }
     for key, value in [*properties.items()]:
         if value.startswith(UNDECLARED) and key in properties:
             properties[key] = properties.pop(WAS + value.removeprefix(UNDECLARED), value)
     return properties
+
+
+def reserved_properties(copy: Mapping[str, str]) -> dict[str, str]:
+    """Return the properties that caps took from the reservation of a voided event, given those of its copy."""
+    return {
+        key.removeprefix(RESERVED): value
+        for key, value in copy.items()
+        if key.startswith(RESERVED) and key != RESERVED
+    }
 
 
 def voided_place(properties: Mapping[str, str]) -> VoidedPlace | None:

@@ -10,10 +10,12 @@ import numpy as np
 
 from tallymark_core.layouts import ScanRow
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
 from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.corrections.selection import backfilled_offset, check_count, copies_in_second, storing_of
+from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.correction_steps import Ints
 from tallymark_store.partition.partition import Partition
@@ -116,6 +118,18 @@ class Reader:
             check_count(len(found) // 2)
 
         await self.each_page(slot, window, take)
+        return found
+
+    async def reserved(self, events: Sequence[Held], keys: set[str]) -> dict[int, dict[str, str]]:
+        """Return by offset the properties with some keys that settled usage had from its reservations."""
+        found: dict[int, dict[str, str]] = {}
+        for code, settled in (
+            await self.offload(settled_among, [held.event for held in events], keys)
+        ).items():
+            if (slot := self.metrics.schemas.slot_of(grants_metric(code))) >= 0:
+                window = Window(account_of(events), settled.times, (0, self.end))
+                reservations = await self.events(slot, window, settled.is_reservation)
+                found |= await self.offload(settled.properties_from, reservations)
         return found
 
     async def at(self, slots: Iterable[int], window: Window, offsets: Collection[int]) -> list[Held]:

@@ -322,6 +322,8 @@ class Charging:
 
     Attributes:
         versions: of the features.
+        capped_properties: that caps name; None if corrections change no count.
+        reserved: by the offset of settled usage, the properties that it had from its reservation.
     """
 
     def __init__(self, ledger: Ledger, schemas: SchemaTable, plan: CorrectionPlan, now_ns: int) -> None:
@@ -331,7 +333,8 @@ class Charging:
         self._features = list(ledger.feature_log)
         self._recounted = set(ledger.beginnings)
         self._plan = plan
-        self._capped_properties = capped_properties(ledger, plan.changes)
+        self.capped_properties = capped_properties(ledger, plan.changes)
+        self.reserved: dict[int, dict[str, str]] = {}
 
     @functools.cached_property
     def _countings(self) -> list[tuple[Counting, int]]:
@@ -359,13 +362,14 @@ class Charging:
             [],
             [],
             dict[tuple[tuple[str, str], ...], int](),
-            self._capped_properties,
+            self.capped_properties,
         )
         for event, (place, source, time_ns, cost, precedes) in self._charges(events):
             subject = signed(event.account_id), self._uids[place], source
             charged.append((*subject, time_ns, precedes, cost))
             if keys is not None and time_ns > self._recent_ns:
-                named = tuple(one for one in sorted(event.properties.items()) if one[0] in keys)
+                properties = event.properties | self.reserved.get(event.offset, {})
+                named = tuple(one for one in sorted(properties.items()) if one[0] in keys)
                 number = sets.setdefault(named, len(sets))
                 capped.append((*subject, cost, time_ns, event.append_time_ns, event.offset, number))
         return msgspec.structs.replace(

@@ -349,6 +349,8 @@ class Work:
         recounts = await recounts_of(reader, taken + back, skipped)
         counted, batches = reader.end, list(_batches(plan.changes))
         charging = Charging(partition.judged.ledger, partition.judged.schemas, plan, reader.now_ns)
+        if charging.capped_properties:
+            charging.reserved = await reader.reserved(taken + back, charging.capped_properties)
         for accounts in batches:
             own = [plan.changes[account] for account in accounts]
             step = await reader.offload(self._step, reader, plan, accounts, changes, charging)

@@ -44,9 +44,10 @@ def take_batch(
         return
     ledger.feature_rows.move_to(append_ns)
     kept = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
+    settled = []
     if kept is not None:
         # First: an event that is amended in this record may use what it gives back.
-        voids.take_voids(
+        settled = voids.take_voids(
             ledger, data, columns, schemas, slots, verdicts, kept, base_offset, append_ns, is_exact=is_exact
         )
     found = (
@@ -54,14 +55,13 @@ def take_batch(
         if has_grants
         else None
     )
-    settled = []
     if has_draws and found is not None and ledger.reservations:
         for one in settlements.settlements_in(ledger, data, columns, found, append_ns):
             settlements.note_if_ended(ledger, one, data, columns, slots, verdicts, base_offset, append_ns)
             if one.held.properties:
                 settled.append((one.first, one.end, one.held.properties))
     if has_draws and ledger.caps is not None:
-        ledger.caps.count(data, columns, slots, verdicts, base_offset, append_ns, settled)
+        ledger.caps.count(data, columns, slots, verdicts, base_offset, append_ns, sorted(settled))
     done = 0
     if found is not None:
         first = 0

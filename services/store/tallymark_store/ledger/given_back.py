@@ -18,7 +18,13 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
 from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, FeatureRecord
-from tallymark_protocol.definitions.voids import VoidedPlace, id_of_amended, voided_place, voided_properties
+from tallymark_protocol.definitions.voids import (
+    VoidedPlace,
+    id_of_amended,
+    reserved_properties,
+    voided_place,
+    voided_properties,
+)
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
@@ -39,6 +45,7 @@ class Voided(NamedTuple):
     time_ns: int
     properties: Mapping[str, str]
     amended: int = -1  # the position in the payload of the event that is stored in its place
+    reserved: Mapping[str, str] = {}  # the properties that caps took from its reservation
 
 
 class Cost(NamedTuple):
@@ -79,6 +86,7 @@ def voided_events(
                     time_ns,
                     voided_properties(properties),
                     event - 1 if _amends(data, columns, verdicts, event - 1, place) else -1,
+                    reserved_properties(properties),
                 )
             )
     return found

@@ -46,9 +46,15 @@ def take_voids(
     append_ns: int,
     *,
     is_exact: bool,
-) -> None:
-    """Give back what the events that a batch voids had used. `kept` gets, by event, what stays for an amended event."""
+) -> list[tuple[int, int, bytes]]:
+    """Give back what the events that a batch voids had used. `kept` gets, by event, what stays for an amended event.
+
+    Return the amended events that caps count by the properties of a reservation, as `Caps.count` takes them.
+    """
+    settled = []
     for voided in voided_events(data, columns, slots, verdicts, ledger.metrics.voids):
+        if voided.amended >= 0 and voided.reserved:
+            settled.append((voided.amended, voided.amended + 1, property_set(voided.reserved.items())))
         if _take_out_of_rows(ledger, voided, schemas, base_offset, append_ns):
             continue
         amended = _amended(ledger, voided, data, columns, slots, append_ns)
@@ -56,6 +62,7 @@ def take_voids(
         stays = _give_back(ledger, voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
         if stays:
             kept[voided.amended] = stays
+    return settled
 
 
 def take_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> Charges:
@@ -99,7 +106,7 @@ def _take_out_of_rows(
     charge = ledger.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))
     if charge is not None:
         if ledger.caps is not None:
-            properties = property_set(voided.properties.items())
+            properties = property_set({**voided.properties, **voided.reserved}.items())
             change = ChangedUse(voided.account, charge.place, -charge.cost, *times, voided.offset, properties)
             correct_counts(ledger, [change], offset, append_ns)
         draws.add_cost(ledger, voided.account, charge._replace(cost=-charge.cost), offset, append_ns)

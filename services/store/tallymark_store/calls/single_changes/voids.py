@@ -14,11 +14,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.loads import BACKFILL_PREFIX
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.definitions.voids import (
     AMENDED,
     REASON,
+    RESERVED,
     copy_properties,
     id_of_amended,
     id_of_copy,
@@ -42,8 +44,10 @@ from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.calls.single_changes.levels import is_of_level
 from tallymark_store.calls.single_changes.stored_events import StoredEvents, place_of
 from tallymark_store.corrections.selection import backfilled_offset, copies_in_second, id_text
+from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
+from tallymark_store.ledger.cap_corrections import capped_properties
 from tallymark_store.partition.withdrawn import undeclared_in
 
 _ATTEMPTS_MAX: Final = 8  # at an event that released SDKs or corrections change at the same time
@@ -256,6 +260,7 @@ class Void:
         return [one for one in await self._events.read(code, times=times, offsets=offsets) if not one.load]
 
     async def _by_copies(self, event: EventRecord, amended: Event | None) -> VoidResult | None:
+        reserved = await self._reserved_marks(event)
         plan, entry = await self._plan_for_seconds(event, self._call.reason), self._asked.audit
         if plan.recounts and entry is not None:
             return VoidResult(event, self._call.reason, recounts=plan.recounts)
@@ -267,7 +272,7 @@ class Void:
         if unopened:
             return VoidResult(unopened=unopened)
         # A void at the same time has other copies under these ids: the judge stores its events or these.
-        marks = {} if amended is None else {AMENDED: "yes"}
+        marks = reserved if amended is None else reserved | {AMENDED: "yes"}
         events = [self._copy(one, part, marks) for one, part in zip(subtracted, parts, strict=True)]
         if amended is not None:
             counting = self._store.second_metrics.counting(event.metric_code)
@@ -292,6 +297,19 @@ class Void:
         if 0 in refused:
             return None
         return VoidResult(event, self._call.reason, True, recounts=plan.recounts)
+
+    async def _reserved_marks(self, event: EventRecord) -> dict[str, str]:
+        """Return the properties by which a copy says what caps took from the reservation that its event has settled."""
+        keys, found = capped_properties(self._partition.judged.ledger, [event.account_id]), dict[str, str]()
+        for code, settled in settled_among([event], keys or set()).items():
+            if self._partition.fold.schemas.slot_of(grants_metric(code)) >= 0:
+                ids = [encode_event_id(name) for _, name in settled.events]
+                made = await self._events.read(grants_metric(code), times=settled.times, ids=ids)
+                found = settled.properties_from(made).get(event.offset, {})
+        marks = {RESERVED + key: value for key, value in found.items()}
+        return {
+            key: value for key, value in marks.items() if len(key.encode()) <= limits.PROPERTY_KEY_BYTES_MAX
+        }
 
     def _part_for_copies(self, code: str) -> str:
         """Return the code of a metric's part for copies; "" unless there is one that has all the metric's dimension values."""

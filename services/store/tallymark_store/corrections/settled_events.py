@@ -1,0 +1,60 @@
+"""Finds the properties by which caps counted settled usage that lacks them: those of its reservation. Pure.
+
+The ledger forgets a reservation at its end, so the leader reads the event that made it. The id of settled usage names that event.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import hold_of
+from tallymark_protocol.messages import EventRecord
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_store.corrections.selection import id_text
+
+_SETTLED_ID: Final = re.compile(r"([^/]+)/(.+)/settled(?:/[0-9a-f]{16,32})?(?:/[0-9]+)?", re.DOTALL)
+
+
+class Settled(NamedTuple):
+    """Usage that has settled reservations of one feature, and lacks a property that caps name."""
+
+    events: dict[tuple[int, str], list[EventRecord]]  # by account, and id of the reservation's event
+    keys: set[str]  # of the properties that caps name
+
+    @property
+    def times(self) -> tuple[int, int]:
+        """The half-open range of time in which the reservations were made."""
+        stored = [event.append_time_ns for events in self.events.values() for event in events]
+        return max(min(stored) - limits.RESERVED_SECONDS_MAX * SECOND_NS, 0), max(stored) + 1
+
+    def is_reservation(self, event: EventRecord) -> bool:
+        """Return whether an event of the feature's grants has made one of the reservations."""
+        return (event.account_id, id_text(event)) in self.events
+
+    def properties_from(self, reservations: Iterable[EventRecord]) -> dict[int, dict[str, str]]:
+        """Return by offset the properties that the usage had from some reservations."""
+        found = {}
+        for made in filter(self.is_reservation, reservations):
+            if (hold := hold_of(made.properties)) is None:
+                continue
+            for event in self.events[made.account_id, id_text(made)]:
+                if made.offset < event.offset and event.append_time_ns < made.append_time_ns + hold.for_ns:
+                    lacking = (key for key in sorted(self.keys) if not event.properties.get(key))
+                    found[event.offset] = {
+                        key: hold.properties[key] for key in lacking if key in hold.properties
+                    }
+        return found
+
+
+def settled_among(events: Iterable[EventRecord], keys: set[str]) -> dict[str, Settled]:
+    """Return by the feature's code the settled usage that lacks some of the properties that caps name."""
+    found = defaultdict[str, Settled](lambda: Settled({}, keys))
+    for event in events:
+        is_complete = all(map(event.properties.get, keys))
+        if not is_complete and (named := _SETTLED_ID.fullmatch(id_text(event))):
+            found[named[1]].events.setdefault((event.account_id, f"{named[2]}/held"), []).append(event)
+    return dict(found)
