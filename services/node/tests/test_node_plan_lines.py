@@ -339,3 +339,29 @@ async def test_an_export_has_a_row_for_each_plan_line(tmp_path, tally):
         await command("export", "2040-07", "--plans", "--output", tmp_path / "seats.parquet")
         (row,) = pq.read_table(tmp_path / "seats.parquet").to_pylist()
         assert (row["subscriber"], row["quantity"], row["is_trial"]) == ("busy", 8, False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_grant", [False, True])  # a grant makes the store replay the account
+async def test_a_default_allowance_that_outlasts_its_line_stays_on_that_line(tmp_path, has_grant):
+    async with shop(tmp_path) as client:
+        await client.plans.create(Plan("free", soft(20), default=True))
+        await client.plans.create(Plan("bare"))
+        for account, plans in (("up", ["bare"]), ("down", ["bare", None]), ("back", ["small", None])):
+            await client.accounts.set_billing(account, day=1, time_zone="UTC", since="2040-06-01")
+            await subscribe(client, account, plans[0], "06-01" if account == "down" else "06-10")
+            if plans[1:]:
+                await client.cancel(account, when=at("06-20"))
+            if has_grant:
+                await client.grant(
+                    account, "api", 1, id="gift", starts_at=at("06-28"), expires_at=at("06-29")
+                )
+        await go_to(client, "07-02")
+        for account in ("up", "down", "back"):
+            for day in ("25", "15", "05"):
+                await use(client, account, 9, f"06-{day}")
+        assert {bill.account: usage_by_plan(bill.plans) async for bill in client.bills("2040-06")} == {
+            "up": [("free", 20, 7), ("bare", 0, 0)],
+            "down": [("bare", 0, 0), ("free", 20, 7)],
+            "back": [("free", 9, 0), ("small", 9, 0), ("free", 9, 0)],
+        }

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise
+from operator import itemgetter
 
 from msgspec.structs import replace
 
@@ -16,6 +17,7 @@ from tallymark_core.library import core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.messages import FeatureLine, PlanLine
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.account_grants import DEFAULT, Source, is_payable
 from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.replay import Use, uses_of
@@ -107,11 +109,10 @@ class PlanUsage:
             return self._is_base(line, place)
         if not line.is_default or self._ledger.subscriptions.of(self._account):
             return False
-        # The feature's time zone may give the month other bounds than the bill has.
-        defaults = (
-            self._ledger.versions.allowance_at(place, one).plan for one in (month.start_ns, month.end_ns - 1)
+        first, last = (
+            self._ledger.versions.allowance_at(place, one) for one in (month.start_ns, month.end_ns - 1)
         )
-        return all(one and (one.code, one.version) == (line.plan, line.version) for one in defaults)
+        return first is last and first.plan is not None
 
     def _by_rows(self, plans: list[PlanLine], place: int, month: FeatureLine) -> list[_Figures] | None:
         """Return the figures of base plans that follow each other, from the usage rows; None where the rows don't tell."""
@@ -128,7 +129,11 @@ class PlanUsage:
             if month.start_ns <= times.item(number) < month.end_ns:
                 row = read_usage_row(usages, number)
                 at = bisect_right(starts, row.start_ns) - 1
-                if at < 0 or row.last_ns >= plans[at].end_ns or row.source != OWN:
+                if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
+                    at = self._default_line(plans, place, row.start_ns)
+                elif row.last_ns >= plans[at].end_ns:
+                    return None
+                if at < 0 or row.source != OWN:
                     return None
                 for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
                     found[at][column] += amount
@@ -161,21 +166,38 @@ class PlanUsage:
 
     def _line_of(self, plans: list[PlanLine], place: int, source: Source, time_ns: int) -> int:
         """Return the number of the line that has a source's allowance at an instant; -1: the remainder has it."""
-        if source.plan is not None:
-            time_ns = min(time_ns, source.plan.expires_ns - 1)  # a reservation outlasts its grant
-            timeline = self._ledger.subscriptions.of(self._account)[source.plan.group]
-            code = (phase_at(timeline, time_ns) or NO_PLAN).plan
-        elif source.offset == DEFAULT and (
-            default := self._ledger.versions.allowance_at(place, time_ns).plan
-        ):
-            code = default.code
-        else:
-            return -1
+        if source.plan is None:
+            return self._default_line(plans, place, time_ns) if source.offset == DEFAULT else -1
+        time_ns = min(time_ns, source.plan.expires_ns - 1)  # a reservation outlasts its grant
+        timeline = self._ledger.subscriptions.of(self._account)[source.plan.group]
+        code = (phase_at(timeline, time_ns) or NO_PLAN).plan
         # In another time zone, a feature's month begins or ends outside of its calendar bill.
         time_ns = min(max(time_ns, plans[0].start_ns), max(line.end_ns for line in plans) - 1)
-        wanted = code, source.plan is None
         for number, line in enumerate(plans):
-            if (line.plan, line.is_default) == wanted and line.start_ns <= time_ns < line.end_ns:
+            if line.plan == code and not line.is_default and line.start_ns <= time_ns < line.end_ns:
+                return number
+        return -1
+
+    def _default_line(self, plans: list[PlanLine], place: int, time_ns: int) -> int:
+        """Return `_line_of` for the default allowance: the first default line since which the allowance holds without a break.
+
+        The allowance outlasts a line under a plan that lacks the feature, and in a version that leaves it the same. No usage
+        row ends then. If such a plan comes first, the next default line has its usage.
+        """
+        versions = self._ledger.versions.allowances(place)
+        following = bisect_right(versions, time_ns, key=itemgetter(0))
+        since_ns, record = versions[following - 1]
+        if record.plan is None:
+            return -1
+        until_ns = versions[following][0] if following < len(versions) else TIME_END_NS
+        for line in plans:
+            if not line.is_default and self._is_base(line, place):
+                if line.end_ns <= time_ns:
+                    since_ns = max(since_ns, line.end_ns)
+                elif line.start_ns > time_ns:
+                    until_ns = min(until_ns, line.start_ns)
+        for number, line in enumerate(plans):
+            if line.is_default and line.start_ns < until_ns and since_ns < line.end_ns:
                 return number
         return -1
 
