@@ -90,3 +90,18 @@ async def test_a_restart_and_the_last_hours_of_a_contract(business):
         await use(shop, 5)
         await shop.move_to("04-20 20:00")
         assert await counted(shop) == (5, 5, at("04-21 00:00"))
+
+
+async def test_a_void_goes_by_the_caps_that_counted_though_the_plan_was_backdated(business):
+    async with business("03-10 09:00", Plan("pro", {"api": Allowance(1_000, caps=CAPS[:1])}), FREE) as shop:
+        await shop.subscribe("acme", "pro")
+        await use(shop, 40)
+        await shop.move_to("03-12 09:00")
+        await use(shop, 2, "counted")
+        await shop.pause("acme", when=at("03-11 09:00"))
+        await shop.move_to("03-14 09:00")
+        await use(shop, 8, "uncounted")
+        await shop.resume("acme", when=at("03-13 09:00"))
+        for name in ("counted", "uncounted"):
+            await shop.void("acme", "calls", id=name)
+        assert (await shop.caps.list("acme"))[0].values[0].used == 40

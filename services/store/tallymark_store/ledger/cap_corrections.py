@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -18,8 +19,11 @@ from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_store.fold.correction_steps import Capped, Step, unpacked
+from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.caps.counter import OF_LOAD, ChangedUse
-from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, HeldCap, caps_of
+from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, HeldCap, ReplacedPhases, caps_of
+from tallymark_store.ledger.records import TimelineChange
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phase_at
 from tallymark_store.ledger.tables import Rows
 from tallymark_store.ledger.versions import OWN
 
@@ -28,6 +32,7 @@ if TYPE_CHECKING:
 
 # The count of this shape begins with the month's usage, so it also has loads, and events from before its cap.
 _MONTH: Final = HeldCap(Cap("month", None, "month"), "feature")
+_capping: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")  # of a phase
 
 
 def correct_counts(ledger: Ledger, changes: Iterable[ChangedUse], offset: int, append_ns: int) -> None:
@@ -58,7 +63,37 @@ def _held_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
     if record is None or change.offset == OF_LOAD:
         return []
     own = ledger.account_caps.at(change.account, uid, change.offset)
-    return caps_of(record, ledger.subscriptions, ledger.billings, own, change.account, change.stored_ns)[0]
+    account, subscriptions = change.account, ledger.subscriptions
+    timelines = ledger.account_caps.timelines_at(account, subscriptions.of(account), change.offset)
+    return caps_of(record, subscriptions, ledger.billings, own, account, change.stored_ns, timelines)[0]
+
+
+def note_backdated(
+    ledger: Ledger, change: TimelineChange, before: Timeline, offset: int, append_ns: int
+) -> None:
+    """Keep the phases that a change of a timeline has replaced in the past, if their caps may have been other ones."""
+    if change.from_ns >= append_ns or not before or ledger.terms_ns == NEVER:
+        return
+    after = ledger.subscriptions.of(change.account)[change.group]
+    since_ns = max(change.from_ns, append_ns - WINDOW_NS_MAX)
+    starts = {since_ns, *(one.start_ns for one in (*before, *after) if since_ns < one.start_ns <= append_ns)}
+    pairs = [(phase_at(before, at_ns) or NO_PLAN, phase_at(after, at_ns) or NO_PLAN) for at_ns in starts]
+    if any(_may_differ_in_caps(ledger, *pair) for pair in pairs):
+        phases = [one for one in before if one.start_ns >= change.from_ns]
+        ledger.account_caps.note_phases(
+            change.account, ReplacedPhases(offset, append_ns, change.group, change.from_ns, phases)
+        )
+
+
+def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
+    if _capping(old) == _capping(new):
+        return False
+    allowances = [record.plan.allowance for record in ledger.features if record.plan]
+    for phase in (old, new):
+        if phase.plan:
+            allowances += ledger.subscriptions.plans[phase.plan, phase.version].allowances.values()
+            allowances += phase.overrides.values()
+    return any(one.caps for one in allowances)
 
 
 def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:

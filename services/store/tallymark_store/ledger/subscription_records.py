@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from tallymark_core.library import core
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.ledger import billing_records, draws
+from tallymark_store.ledger.cap_corrections import note_backdated
 from tallymark_store.ledger.plan_rows import PlanRows, same_rows
 from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.facts import Migration, Start
@@ -45,6 +46,7 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
         for place in places:
             draws.review(ledger, [account], place, offset, append_ns)
         ledger.subscriptions.change(change, offset)
+        note_backdated(ledger, change, before, offset, append_ns)
         ledger.follow_caps(account, ledger.subscriptions.capped)
         after = ledger.subscriptions.of(account)[group]
         for place in places:

@@ -17,7 +17,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.billings import Billings
 from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.rules.cap_months import PlanMonth, plan_month
-from tallymark_store.ledger.rules.phases import Timeline, phases_from
+from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
+from tallymark_store.ledger.rules.plan_grants import Plans
 from tallymark_store.ledger.rules.terms import Calendar
 from tallymark_store.ledger.subscriptions import Subscriptions
 
@@ -50,7 +51,7 @@ _EARLIER_PARTS: Final = 2  # of `_Stored`, which a replica of an earlier release
 _FORGOTTEN: Final = "(customer)"  # stands for the code of a customer's cap once its label is dropped
 
 
-class ReplacedCaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ReplacedCaps(msgspec.Struct, frozen=True, tag="caps", array_like=True, gc=False):
     """The caps of a feature that an account, or its customer, had before a record. They lack their amounts."""
 
     offset: int  # of the record
@@ -60,10 +61,21 @@ class ReplacedCaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
     caps: list[OwnCap]
 
 
-CapHistory = tuple[ReplacedCaps, ...]  # of one account, by offset
+class ReplacedPhases(msgspec.Struct, frozen=True, tag="phases", array_like=True, gc=False):
+    """The phases that a backdated change has replaced. Their caps have counted the events before its record."""
+
+    offset: int  # of the record
+    append_ns: int
+    group: str
+    from_ns: int
+    phases: list[Phase]  # that began at `from_ns` or later
+
+
+CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # of one account, by offset
 WINDOW_NS_MAX: Final = 32 * DAY_NS  # no running window has an event that was stored longer ago
 # Entries of a history for each feature, of the account and of its customer. An older event goes by the oldest entry.
 _HISTORY_MAX: Final = {False: 32, True: 4}
+_REPLACED_PHASES_MAX: Final = 32  # entries of a history
 
 
 class _Stored(msgspec.Struct, array_like=True):
@@ -111,9 +123,7 @@ class AccountCaps:
 
     def at(self, account: int, uid: int, offset: int) -> list[OwnCap]:
         """Return `of` as it was at an offset of the last `WINDOW_NS_MAX`, but for the amounts."""
-        later = [
-            one for one in self._histories.get(account, ()) if one.feature == uid and one.offset > offset
-        ]
+        later = [one for one in self._replaced_caps(account) if one.feature == uid and one.offset > offset]
         present = self.of(account, uid)
         return [
             cap
@@ -122,31 +132,51 @@ class AccountCaps:
             if cap.by_customer == by_customer
         ]
 
+    def timelines_at(self, account: int, timelines: Timelines, offset: int) -> Timelines:
+        """Return an account's timelines as they were at an offset of the last `WINDOW_NS_MAX`, as far as caps differed."""
+        for one in reversed(self._histories.get(account, ())):
+            if isinstance(one, ReplacedPhases) and one.offset > offset:
+                earlier = phases_before(timelines.get(one.group, ()), one.from_ns)
+                timelines = {**timelines, one.group: [*earlier, *one.phases]}
+        return timelines
+
     def all_of(self, account: int) -> list[Cap]:
         """Return an account's own caps of all features, with those of its history."""
-        former = (one.caps for one in self._histories.get(account, ()))
+        former = (one.caps for one in self._replaced_caps(account))
         return [one.cap for caps in (*self.by_account.get(account, _NONE).values(), *former) for one in caps]
+
+    def _replaced_caps(self, account: int) -> list[ReplacedCaps]:
+        return [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedCaps)]
 
     def note_change(self, change: SetCaps, offset: int, append_ns: int) -> None:
         """Keep the caps that a record is about to replace, if the new ones count other usage or have other ends."""
         account, uid = change.account, change.feature
-        history = [
-            one for one in self._histories.get(account, ()) if one.append_ns > append_ns - WINDOW_NS_MAX
-        ]
         for by_customer, most in _HISTORY_MAX.items():
             old, new = (
                 [_without_amounts(one) for one in caps if one.by_customer == by_customer]
                 for caps in (self.of(account, uid), change.caps)
             )
             if old != new:
-                history.append(ReplacedCaps(offset, append_ns, uid, by_customer, old))
-                alike = [one for one in history if (one.feature, one.by_customer) == (uid, by_customer)]
-                if len(alike) > most:
-                    history.remove(alike[0])
-        self._keep(account, offset)
-        self._histories.pop(account, None)
-        if history:
-            self._histories[account] = tuple(history)
+                alike = [
+                    one
+                    for one in self._replaced_caps(account)
+                    if (one.feature, one.by_customer) == (uid, by_customer)
+                ]
+                self._note(
+                    account, ReplacedCaps(offset, append_ns, uid, by_customer, old), alike[: -most + 1]
+                )
+
+    def note_phases(self, account: int, replaced: ReplacedPhases) -> None:
+        """Keep the phases that a record has replaced."""
+        alike = [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedPhases)]
+        self._note(account, replaced, alike[: -_REPLACED_PHASES_MAX + 1])
+
+    def _note(self, account: int, entry: ReplacedCaps | ReplacedPhases, dropped: Sequence[object]) -> None:
+        self._keep(account, entry.offset)
+        recent = (
+            one for one in self._histories.get(account, ()) if one.append_ns > entry.append_ns - WINDOW_NS_MAX
+        )
+        self._histories[account] = (*(one for one in recent if one not in dropped), entry)
 
     def _keep(self, account: int, offset: int, labels: dict[int, Label] | None = None) -> None:
         """Note what an account has, before the record at an offset changes it."""
@@ -262,14 +292,17 @@ def caps_of(
     own: Sequence[OwnCap],
     account: int,
     now_ns: int,
+    timelines: Timelines | None = None,
 ) -> tuple[list[HeldCap], int]:
     """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
 
     A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the account's, and the account's
     with an end. A customer's caps replace nothing. An account's cap has the months of the plan's cap that it replaces.
+    `timelines` stand in for the account's present ones.
     """
+    timelines = subscriptions.of(account) if timelines is None else timelines
     found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
-    for cap, timeline in _of_plans(record, subscriptions, account, now_ns):
+    for cap, timeline in _of_plans(record, subscriptions.plans, timelines, now_ns):
         month = None
         if timeline and _follows_plan(cap):
             month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
@@ -280,9 +313,9 @@ def caps_of(
         key = one.by_customer, one.cap.code
         month = months.get(key) if _follows_plan(one.cap) else None
         found[key] = HeldCap(one.cap, "customer" if one.by_customer else "account", one.expires_ns, month)
-    timelines = [phases_from(one, now_ns) for one in subscriptions.of(account).values()]
+    coming = [phases_from(one, now_ns) for one in timelines.values()]
     changes = [
-        *(phase.start_ns for phases in timelines for phase in phases[:2]),
+        *(phase.start_ns for phases in coming for phase in phases[:2]),
         *(one.expires_ns for one in running),
         *(month.period.end_ns for month in months.values()),
     ]
@@ -300,14 +333,14 @@ def _follows_plan(cap: Cap) -> bool:
 
 
 def _of_plans(
-    record: FeatureRecord, subscriptions: Subscriptions, account: int, now_ns: int
+    record: FeatureRecord, plans: Plans, timelines: Timelines, now_ns: int
 ) -> Iterator[tuple[Cap, Timeline]]:
     """Yield the caps of an account's plans, each with its subscription's timeline, which is empty for the default plan."""
     of_base, of_add_ons = list[tuple[Allowance, Timeline]](), list[tuple[Allowance, Timeline]]()
-    for _, timeline in sorted(subscriptions.of(account).items()):
+    for _, timeline in sorted(timelines.items()):
         for phase in phases_from(timeline, now_ns)[:1]:
             if phase.plan and phase.start_ns <= now_ns:
-                plan = subscriptions.plans[phase.plan, phase.version]
+                plan = plans[phase.plan, phase.version]
                 allowances = plan.allowances.get(record.uid), phase.overrides.get(record.uid)
                 (of_add_ons if plan.record.plan.kind == "add_on" else of_base).extend(
                     (one, timeline) for one in allowances if one is not None
