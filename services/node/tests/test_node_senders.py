@@ -222,7 +222,7 @@ def test_an_hour_in_which_a_billing_period_ends_is_reported_in_two_parts(client,
     """Each part has a time within its period. People may choose the first second instead of the last."""
     account, url = stripe
     half_ns = NOW_NS - HOUR // 2
-    account.renewals.append(("cus_renewed", half_ns))
+    account.end_period("cus_renewed", half_ns)
     client.metrics.create(MetricSchema(code="halves", agg_type=AggType.SUM))
     client.ingest(
         [Event("cus_renewed", "halves", value, timestamp=half_ns + value) for value in (-3, -1, 0, 5, 7)]

@@ -1,4 +1,4 @@
-"""An account at Stripe with one billing meter, which behaves as Stripe's documentation says; in memory, and over HTTP on loopback."""
+"""The stand-in for Stripe on a bad day: rate limits, locks, short pages, reports that it rejects later, and broken connections."""
 
 from __future__ import annotations
 
@@ -6,32 +6,33 @@ import asyncio
 import datetime as dt
 import json
 import random
-import re
 from collections import defaultdict
 from collections.abc import Callable
-from decimal import Decimal
 from typing import Any
-from urllib.parse import parse_qs, urlencode
+from urllib.parse import parse_qsl, urlencode
 
 from aiohttp import web
+
+from tallymark_node.stand_in import account as stand_in
+from tallymark_node.stand_in.api import KEY, Api, page_of
+from tallymark_node.stand_in.meters import CUSTOMER_FIELD
 
 SECOND = 10**9
 HOUR = 3_600 * SECOND
 DAY = 24 * HOUR
-KEY = "sk_test_4eC39HqLyjWDarjtT1zdp7dc"
 METER = "requests"
 SAMPLES = 2  # of rejected events that an error report names
 
 
 class StripeAccount:
-    """The meter of an account at Stripe.
-
-    It refuses a known identifier for exactly 24 hours, and takes it as new from then on; Stripe promises no more.
+    """A stand-in with one meter, and with faults in front of its API.
 
     Attributes:
         totals: what customers used, by customer and hour.
         customers: the customers that exist; None: all.
         identifiers: when each event came, by identifier.
+        stand_in: has the subscriptions, the events and the meter's rules.
+        page_size: the most entries of a page.
         busy: calls that were refused because another one concerned the customer.
         looks_later: whether events are taken first, and those of missing customers rejected later.
         meter_error: the code of the error that all events have when Stripe looks at them later; "" for none.
@@ -43,6 +44,7 @@ class StripeAccount:
     def __init__(self, now_ns: Callable[[], int], *, calls_per_second: int = 1_000) -> None:
         self.totals: dict[tuple[str, int], int] = defaultdict(int)
         self.customers: set[str] | None = None
+        self.page_size = 2
         self.repeats = 0
         self.limited = 0
         self.busy = 0
@@ -51,9 +53,7 @@ class StripeAccount:
         self.sample_request: Callable[[str], object] = lambda identifier: {"identifier": identifier}
         self.meters: list[dict[str, Any]] = [meter("mtr_test_0", "another"), meter("mtr_test_1", METER)]
         self.allowed = ("/v2/core/events", "/v1/customers/", "/v1/subscriptions", "/v1/events", "/v1/billing")
-        self.renewals: list[tuple[str, int]] = []  # customers, and when a further billing period has begun
         self.deleted: set[str] = set()  # customers
-        self.endings: list[tuple[str, int]] = []  # customers, and when a subscription has ended
         self.times: dict[str, list[tuple[int, int]]] = defaultdict(
             list
         )  # by customer: the time in seconds and amount of events
@@ -61,20 +61,34 @@ class StripeAccount:
         self._now_ns = now_ns
         self._calls_per_second = calls_per_second
         self._second = (0, 0)  # and the calls in it
-        self.identifiers: dict[str, int] = {}
+        self.stand_in = stand_in.StripeAccount(lambda: now_ns() // SECOND)
+        self.stand_in.meters.create(METER)
+        self.identifiers = self.stand_in.meters.identifiers
+        self._api = Api(self.stand_in)
         self._under_way: set[str] = set()
 
     def sums(self) -> dict[tuple[str, int], int]:
         """Return the totals that aren't 0."""
         return {key: amount for key, amount in self.totals.items() if amount}
 
+    def end_period(self, customer: str, time_ns: int, *, renews: bool = True) -> None:
+        """Give a customer a subscription whose first period ends at a time, which may be past."""
+        stripe, now_s, end_s = self.stand_in, self.stand_in.now_s, time_ns // SECOND
+        stripe.now_s = lambda: (time_ns - 20 * DAY) // SECOND
+        made = stripe.subscribe(stripe.customer(customer), {"price_1": 1}, anchor_s=end_s)
+        stripe.update(made, cancel_at_period_end=not renews)
+        stripe.now_s = now_s
+        stripe.catch_up()
+        stripe.objects["event"] = dict(
+            sorted(stripe.objects["event"].items(), key=lambda one: one[1]["created"])
+        )
+
     def begin(self, headers: dict[str, str], body: bytes) -> tuple[int, bytes] | str:
         """Take a request in: return a refusal, or the customer whom it concerns until `end`."""
         second = self._now_ns() // SECOND
         calls = self._second[1] + 1 if self._second[0] == second else 1
         self._second = second, calls
-        fields = {name: values[0] for name, values in parse_qs(body.decode(), strict_parsing=True).items()}
-        customer = fields["payload[stripe_customer_id]"]
+        customer = dict(parse_qsl(body.decode(), strict_parsing=True))[CUSTOMER_FIELD]
         assert headers["stripe-version"] == "2026-04-22.dahlia"
         if calls > self._calls_per_second:
             self.limited += 1
@@ -84,100 +98,60 @@ class StripeAccount:
             return _refusal(429, "This object cannot be accessed right now", code="lock_timeout")
         if headers["authorization"] != f"Bearer {KEY}":
             return _refusal(401, "Invalid API Key provided: sk_test_***")
-        if fields["event_name"] != METER:
-            return _refusal(400, "There is no meter with this event name", param="event_name")
-        if self.customers is not None and customer not in self.customers and not self.looks_later:
-            return _refusal(400, f"No such customer: '{customer}'", code="resource_missing")
-        now_s, time_s = self._now_ns() / SECOND, int(fields["timestamp"])
-        if not now_s - 35 * 86_400 <= time_s <= now_s + 300:
-            return _refusal(400, "The timestamp is out of range", code="timestamp_too_far_in_past")
-        if not re.fullmatch(r"-?\d+(\.\d+)?", fields["payload[value]"]):
-            return _refusal(400, "The value must be a number", code="meter_event_invalid_value")
-        if len(Decimal(fields["payload[value]"]).as_tuple().digits) > 15:
-            return _refusal(
-                400, "The value can have at most 15 digits", code="meter_event_value_too_many_digits"
-            )
         self._under_way.add(customer)
         return customer
 
     def end(self, customer: str, body: bytes) -> tuple[int, bytes]:
         """Take an event that `begin` let in, and return the answer."""
         self._under_way.discard(customer)
-        fields = {name: values[0] for name, values in parse_qs(body.decode()).items()}
-        identifier = fields["identifier"]
-        assert len(identifier) <= 100
-        if self._now_ns() - self.identifiers.get(identifier, -DAY) < DAY:
-            self.repeats += 1
-            return _refusal(400, f"An event already exists with identifier {identifier}.")
-        self.identifiers[identifier] = self._now_ns()
-        is_missing = self.customers is not None and customer not in self.customers - self.deleted
-        if is_missing or self.meter_error:
-            code = self.meter_error or "meter_event_customer_not_found"
-            self.rejected[identifier] = self._now_ns(), code
+        self._set_known(customer, is_known=self._exists(customer) or self.looks_later)
+        status, answer = self._api.respond("POST", "/v1/billing/meter_events", f"Bearer {KEY}", body.decode())
+        if status != 200:
+            self.repeats += "already exists" in answer["error"]["message"]
+        elif not self._exists(customer) or customer in self.deleted or self.meter_error:
+            self.stand_in.meters.events[customer].pop()
+            self.rejected[answer["identifier"]] = (
+                self._now_ns(),
+                self.meter_error or "meter_event_customer_not_found",
+            )
         else:
-            hour = int(fields["timestamp"]) // 3_600 * HOUR
-            text = fields["payload[value]"]
-            value = Decimal(text) if "." in text else int(text)
-            self.totals[customer, hour] += value
-            self.times[customer].append((int(fields["timestamp"]), value))
-        return 200, _json({"object": "billing.meter_event", "identifier": identifier})
+            event = self.stand_in.meters.events[customer][-1]
+            self.totals[customer, event.time_s // 3_600 * HOUR] += event.value
+            self.times[customer].append((event.time_s, event.value))
+        return status, _json(answer)
 
     def get(self, headers: dict[str, str], path: str) -> tuple[int, bytes]:
         """Answer a question."""
         assert headers["stripe-version"] == "2026-04-22.dahlia"
         if headers["authorization"] != f"Bearer {KEY}":
             return _refusal(401, "Invalid API Key provided: sk_test_***")
-        if not path.startswith(self.allowed):
-            return _refusal(403, "The provided key 'rk_test_***abc' does not have the required permissions")
+        self._api.forbidden = () if path.startswith(self.allowed) else ("/",)
+        path = path.replace("limit=100", f"limit={self.page_size}")
         place, _, query = path.partition("?")
-        asked = {name: values[0] for name, values in parse_qs(query).items()}
         if place.startswith("/v1/customers/"):
             customer = place.rpartition("/")[2]
-            if self.customers is not None and customer not in self.customers:
-                return _refusal(404, f"No such customer: '{customer}'", code="resource_missing")
-            return 200, _json({"id": customer, "object": "customer", "deleted": customer in self.deleted})
-        if place == "/v1/billing/meters":
-            return _page(self.meters, asked)
-        if place == "/v1/subscriptions":
-            return self._subscriptions(asked)
-        return self._events(asked) if place == "/v1/events" else self._error_reports(asked)
+            self._set_known(customer, is_known=self._exists(customer))
+        self.stand_in.catch_up()
+        status, answer = self._api.respond("GET", path, f"Bearer {KEY}")
+        if status == 200 and place == "/v1/billing/meters":
+            answer = page_of(self.meters, [], place, dict(parse_qsl(query)))
+        if status == 200 and place == "/v2/core/events":
+            return self._error_reports(dict(parse_qsl(query)))
+        return status, _json(answer)
 
-    def _subscriptions(self, asked: dict[str, str]) -> tuple[int, bytes]:
-        """List the subscriptions that renew, or those whose present period has begun within a time, without its bounds."""
-        assert asked["status"] == "all"
-        first, last = (
-            int(asked.get(f"current_period_start[{bound}]", default))
-            for bound, default in (("gt", 0), ("lt", 2**40))
-        )
-        found = []
-        for number, (customer, time_ns) in enumerate(self.renewals):
-            start_ns = time_ns if time_ns <= self._now_ns() else time_ns - 30 * DAY
-            if first < start_ns // SECOND < last:
-                found.append(_subscription(f"sub_{number}", customer, start_ns))
-        return _page(found, asked)
+    def _exists(self, customer: str) -> bool:
+        return self.customers is None or customer in self.customers
 
-    def _events(self, asked: dict[str, str]) -> tuple[int, bytes]:
-        """List events about subscriptions that have renewed or ended, the newest first."""
-        changes = [
-            (time_ns, "updated", _subscription(f"sub_{number}", customer, time_ns))
-            for number, (customer, time_ns) in enumerate(self.renewals)
-        ]
-        changes += [
-            (time_ns, "deleted", _subscription(f"sub_old{number}", customer, time_ns - 30 * DAY, time_ns))
-            for number, (customer, time_ns) in enumerate(self.endings)
-        ]
-        found = [
-            {
-                "id": f"evt_{about['id']}",
-                "type": f"customer.subscription.{kind}",
-                "created": time_ns // SECOND,
-                "data": {"object": about},
-            }
-            for time_ns, kind, about in sorted(changes, key=lambda one: -one[0])
-            if int(asked["created[gte]"]) * SECOND <= time_ns <= self._now_ns()
-        ]
-        assert {one["type"] for one in found} <= set(asked.values())
-        return _page(found, asked)
+    def _set_known(self, customer: str, *, is_known: bool) -> None:
+        known = self.stand_in.objects["customer"]
+        known[customer] = {
+            "id": customer,
+            "object": "customer",
+            "created": 0,
+            "deleted": customer in self.deleted,
+        }
+        if not is_known:
+            del known[customer]
 
     def _error_reports(self, asked: dict[str, str]) -> tuple[int, bytes]:
         """List what was rejected: a report for each ten seconds and kind of error, with some of the identifiers. Pages have two each."""
@@ -213,30 +187,6 @@ def meter(meter_id: str, event_name: str, **changes: object) -> dict[str, Any]:
         "value_settings": {"event_payload_key": "value"},
         **changes,
     }
-
-
-def _subscription(name: str, customer: str, start_ns: int, ended_ns: int = 0) -> dict[str, Any]:
-    """Return a subscription with a licensed price, in a period of 30 days."""
-    period = {
-        "current_period_start": start_ns // SECOND,
-        "current_period_end": (start_ns + 30 * DAY) // SECOND,
-    }
-    return {
-        "id": name,
-        "customer": customer,
-        "start_date": 1_600_000_000,
-        "ended_at": ended_ns // SECOND or None,
-        "items": {"data": [{"price": {"id": "price_1"}, **period}]},
-    }
-
-
-def _page(found: list[dict[str, Any]], asked: dict[str, str]) -> tuple[int, bytes]:
-    """Return two entries of a list, behind the one that the caller had last."""
-    ids = [one["id"] for one in found]
-    first = ids.index(asked["starting_after"]) + 1 if "starting_after" in asked else 0
-    return 200, _json(
-        {"object": "list", "data": found[first : first + 2], "has_more": first + 2 < len(found)}
-    )
 
 
 def _error_report(start: int, code: str, requests: list[object]) -> dict[str, object]:

@@ -34,6 +34,7 @@ class Month:
         self.clock = LoopClock()
         self.usage = MemoryUsage(self.clock.now_ns)
         self.account = StripeAccount(self.clock.now_ns, calls_per_second=4)
+        self.account.page_size = 100  # each new instance lists all subscriptions
         self.faults = 0.0  # the share of requests with a fault
         self.outlet = MemoryOutlet(self.account, self.fault)
         self.usage.step = self.step
@@ -86,7 +87,7 @@ class Month:
             self.customers.clear()
         if self.rng.random() < 0.1:  # a billing period ends in the middle of an hour
             ended_ns = now_ns - self.rng.randrange(3_600) * SECOND
-            self.account.renewals.append((f"cus_{self.rng.randrange(1, ACCOUNTS + 1)}", ended_ns))
+            self.account.end_period(f"cus_{self.rng.randrange(1, ACCOUNTS + 1)}", ended_ns)
 
     def move(self) -> None:
         """Correct the time of some usage: the account's sum stays."""

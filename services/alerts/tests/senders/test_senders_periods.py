@@ -28,13 +28,13 @@ def scene_of(**changes: str) -> Scene:
     return scene
 
 
-@pytest.mark.parametrize("kind", ["renewals", "endings"])
-def test_usage_before_the_end_of_a_period_is_reported_at_once(kind: str) -> None:
+@pytest.mark.parametrize("renews", [True, False])
+def test_usage_before_the_end_of_a_period_is_reported_at_once(renews: bool) -> None:
     """Stripe makes the invoice final an hour after the end, which may be soon after the end of the hour."""
 
     async def run() -> None:
         scene = scene_of()
-        getattr(scene.account, kind).append(("cus_1", HALF_NS))
+        scene.account.end_period("cus_1", HALF_NS, renews=renews)
         await at(scene, HALF_NS + MINUTE)
         await scene.reporter.run()
         assert not scene.account.times
@@ -65,7 +65,7 @@ def test_an_hour_that_is_reported_late_has_two_parts_as_well(
 
     async def run() -> None:
         scene = scene_of(report_time=report_time)
-        scene.account.renewals.append(("cus_1", HALF_NS))
+        scene.account.end_period("cus_1", HALF_NS)
         await at(scene, HOUR_NS + HOUR + 3 * MINUTE)
         await scene.reporter.run()
         expected = [(time_ns // SECOND, amount) for time_ns, amount in zip(times, (8, 18), strict=True)]
@@ -79,7 +79,8 @@ async def test_only_the_customers_concerned_are_reported_early() -> None:
     """Others' hours are reported whole, and so is an hour that nobody may ask about."""
     scene = scene_of()
     scene.usage.use(2, HOUR_NS + MINUTE, 1)
-    scene.account.renewals += [("cus_1", HALF_NS), ("cus_3", HALF_NS), ("cus_2", HOUR_NS)]
+    for customer, time_ns in (("cus_1", HALF_NS), ("cus_3", HALF_NS), ("cus_2", HOUR_NS)):
+        scene.account.end_period(customer, time_ns)
     scene.account.allowed = ("/v2/core/events",)
     await at(scene, HALF_NS + 3 * MINUTE)
     await scene.reporter.run()
@@ -94,7 +95,7 @@ async def test_only_the_customers_concerned_are_reported_early() -> None:
 async def test_a_lost_answer_about_a_part_is_asked_for_again() -> None:
     """The report keeps its time, and the rest of the hour waits for it."""
     scene = scene_of()
-    scene.account.renewals.append(("cus_1", HALF_NS))
+    scene.account.end_period("cus_1", HALF_NS)
     await at(scene, HALF_NS + 3 * MINUTE)
     scene.faults = ["after"] + ["before"] * 20
     await scene.reporter.run()

@@ -97,7 +97,7 @@ class Api:
             return self._retrieve(root, path, query)
         if path == "/v1/subscription_items":
             subscription = self._find("subscription", dict(query).get("subscription", ""))
-            return _page(subscription["items"]["data"], [], path, dict(query))
+            return page_of(subscription["items"]["data"], [], path, dict(query))
         if path == "/v2/core/events":
             return {"data": [], "next_page_url": None}
         raise RefusalError(404, f"Unrecognized request URL (GET: {path})")
@@ -114,7 +114,7 @@ class Api:
             return self._account.shown(found, _values(query, "expand"))
         if below not in {"line_items", "lines"} & set(found):
             raise RefusalError(404, f"Unrecognized request URL (GET: {path})")
-        return _page(found[below]["data"], [], path, dict(query))
+        return page_of(found[below]["data"], [], path, dict(query))
 
     def _list(self, path: str, query: Query) -> Object:
         (kind, names), asked = LISTS[path], dict(query)
@@ -131,7 +131,7 @@ class Api:
             if not {"starting_after", "ending_before"} & set(asked):
                 found = itertools.takewhile(lambda one: one["created"] >= oldest_s, found)
             query = [*query, ("created[gte]", str(oldest_s))]
-        page = _page(found, _filters(kind, query), path, asked)
+        page = page_of(found, _filters(kind, query), path, asked)
         inside = [name.removeprefix("data.") for name in _values(query, "expand") if name.startswith("data.")]
         return page | {"data": [self._account.shown(one, inside) for one in page["data"]]}
 
@@ -186,7 +186,7 @@ def _time_of(found: Object, name: str) -> int:
     return max(times) if name == "current_period_start" else min(times)
 
 
-def _page(found: Iterable[Object], filters: list[Filter], path: str, asked: Mapping[str, str]) -> Object:
+def page_of(found: Iterable[Object], filters: list[Filter], path: str, asked: Mapping[str, str]) -> Object:
     """Return a page of a list. An object that doesn't meet the filters any more still marks a place in it."""
     limit = _integer(asked.get("limit", "10"))
     if not 1 <= limit <= 100:
