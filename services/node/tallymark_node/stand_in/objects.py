@@ -85,7 +85,9 @@ class Objects:
         heapq.heappush(self._timers, (max(time_s, self.time_s), next(self._numbers), action))
 
     def catch_up(self) -> None:
-        """Do what was due up to now, in order, and forget old events."""
+        """Do what was due up to now, in order, and forget old events. Inside a timer's action, do nothing."""
+        if self._timer_s is not None:
+            return
         now_s = self.now_s()
         while self._timers and self._timers[0][0] <= now_s:
             self._timer_s, _, action = heapq.heappop(self._timers)
