@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 import json
+import re
 import time
 
 import msgspec
@@ -14,6 +15,7 @@ from tallymark import (
     AsyncClient,
     DimensionFilter,
     Draw,
+    Event,
     Feature,
     MetricSchema,
     Plan,
@@ -245,3 +247,23 @@ async def test_a_customer_sees_the_plan_and_a_key_is_offered_only_what_it_may_do
     await page.load(f"{base}customer#token={token['token']}&features=api&lang=en")
     text = await page.text_with("Includes 50,000 rolled over.")
     assert "pro × 2 Changes to starter × 2, version 1, on" in text
+
+
+@pytest.mark.long
+async def test_a_bill_shows_the_usage_and_the_adjustments_of_each_plan(world):
+    client, page, base = world
+    today = dt.datetime.fromtimestamp(time.time_ns() // 10**9, dt.UTC)
+    start = (today.replace(day=1) - dt.timedelta(days=1)).replace(day=1, hour=0, minute=0, second=0)
+    await client.subscribe("acme", "starter", when=start)
+    await client.subscribe("acme", "pro", when=start.replace(day=15))
+    await client.ingest(
+        [Event("acme", "calls", value, start.replace(day=day)) for value, day in ((70, 2), (900, 20))]
+    )
+    await client.close_bills(f"{start:%Y-%m}")
+    shown = await page.go(f"{base}#/bills/acme?period={start:%Y-%m}")
+    assert re.search(r"… on starter\t.*\t70\t70\t0\n… on pro\t.*\t900\t900\t0", shown)
+    await client.change_subscription("acme", "pro", quantity=3, when=start.replace(day=18))
+    shown = await page.go(f"{base}#/bills/acme")
+    assert re.findall(r"pro, quantity\t.*\t(.*)\tbackdated subscription", shown) == ["-1", "1", "3"]
+    await page.go(f"{base}#/bills")
+    await page.text_with("Export plans and seats")

@@ -332,6 +332,8 @@ test("a subscription is changed, withdrawn and cancelled, and is on the bill", a
   assert.deepEqual([started.state, started.source, new Date(started.startedAt)], ["active", "shop", new Date("2025-03-01T00:00:00Z")]);
   assert.deepEqual([(await admin.take(account, metric, 5)).left, (await admin.entitlement(account, "tiered")).rolledOver], ["125", "30"]);
   assert.deepEqual((await admin.bill(account, "2025-03")).plans.map(({ plan, version, isTrial }) => [plan, version, isTrial]), [["large", 1, true], ["large", 1, false]]);
+  const [running] = (await admin.bill(account)).plans;
+  assert.deepEqual([running.account, running.features], [account, [{ feature: "tiered", used: "5", included: "5", over: "0", overHardLimit: "0" }]]);
   assert.deepEqual(statesOf([await admin.subscribe(account, "small")]), [["large", "active", "small"]]);
   assert.deepEqual(statesOf(await admin.withdrawChange(account)), [["large", "active", null]]);
   assert.equal((await admin.cancel(account))[0].endsAt, (await admin.bill(account)).period.end);

@@ -65,6 +65,9 @@ async def pass_on(
     if not isinstance(call, CorrectionPreview):
         kind = CorrectionsPage if isinstance(call, CorrectionList) else AdjustmentsPage
         page: Message = await ask_leader(call.partition, StoreCorrections(call), kind)
+        if isinstance(page, AdjustmentsPage) and covered is not None:  # such a key reads no plans
+            lines = [msgspec.structs.replace(one, plans=[]) for one in page.adjustments]
+            page = msgspec.structs.replace(page, adjustments=lines)
         return page
     check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
     if account is None and type(call) is not CorrectionPreview:

@@ -19,6 +19,7 @@ from tallymark import (
     Feature,
     InvalidRequestError,
     MetricSchema,
+    NotAllowedError,
     PeriodType,
     Plan,
 )
@@ -44,12 +45,17 @@ async def shop(folder, **options):
 
 
 @contextlib.asynccontextmanager
-async def shop_with_node(folder, *, partitions=1, **metric):
+async def shop_with_node(folder, *, partitions=1, key=None, **metric):
     """Yield a client and its server on 1 June 2040, with a feature and its plans."""
     settings = Settings(
-        port=0, api_port=0, data_dir=str(folder), partition_count=partitions, test_clock="2040-06-01"
+        port=0,
+        api_port=0,
+        data_dir=str(folder),
+        partition_count=partitions,
+        test_clock="2040-06-01",
+        admin_key=key,
     )
-    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+    async with dev.running(settings) as node, AsyncClient(node.address, key=key) as client:
         await client.metrics.create(
             MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR, **metric)
         )
@@ -365,3 +371,43 @@ async def test_a_default_allowance_that_outlasts_its_line_stays_on_that_line(tmp
             "down": [("bare", 0, 0), ("free", 20, 7)],
             "back": [("free", 9, 0), ("small", 9, 0), ("free", 9, 0)],
         }
+
+
+@pytest.mark.long
+async def test_a_key_for_some_metrics_reads_no_plan_lines(tmp_path, tally, monkeypatch):
+    admin = "an-admin-key-of-sufficient-length"
+    async with shop_with_node(tmp_path, key=admin) as (client, node):
+        await subscribe(client, "acme", "small")
+        await go_to(client, "07-02")
+        await client.close_bills("2040-06")
+        await use(client, "acme", 150, "06-05")
+        await subscribe(client, "acme", "small", "06-20", quantity=2)
+        overage = "tallymark.overage.api"
+        assert [bool(one.plans) for one in await client.adjustments.list(overage)] == [True]
+        await client.keys.require()
+        made = await client.keys.create(
+            "narrow", allow=["read"], metric_codes=["calls", overage, "tallymark.grants.api"]
+        )
+        async with AsyncClient(node.address, key=made.secret) as narrow:
+            assert [one.plans for one in await narrow.adjustments.list(overage)] == [[]]
+            assert [one.plans for one in (await narrow.bill("acme")).adjustments] == [[], []]
+            with pytest.raises(NotAllowedError):
+                await narrow.adjustments.list(PLANS)
+        monkeypatch.setenv("TALLYMARK_KEY", made.secret)
+        refused = await asyncio.to_thread(
+            tally, "bills", "export", "2040-06", "--plans", status=2, address=node.address
+        )
+        assert (refused.stdout, "metrics" in refused.stderr) == ("", True)
+
+
+@pytest.mark.long
+async def test_a_seat_of_one_product_moves_no_overage_to_another(tmp_path):
+    async with shop(tmp_path) as client:
+        for code in ("chat", "mail"):
+            await client.plans.create(Plan(code, soft(10), group=code))
+            await subscribe(client, "acme", code)
+        await client.change_subscription("acme", "chat", quantity=2, when=at("06-10"))
+        await go_to(client, "07-02")
+        await use(client, "acme", 50, "06-20")
+        lines = (await client.bill("acme", "2040-06")).plans
+        assert usage_by_plan(lines) == [("chat", 0, 0), ("mail", 10, 0), ("chat", 10, 30)]

@@ -10,7 +10,7 @@ import { nowText } from "./clock.js";
 import { badge, figure, h } from "./elements.js";
 import { change, dateIn, day, number, speak, time } from "./format.js";
 import { showFreshness } from "./freshness.js";
-import { linesOf, stateOf } from "./lines.js";
+import { PLANS, linesOf, stateOf } from "./lines.js";
 import { allLoaded, leave, live, renewAll } from "./parts.js";
 import { asked, daysLater, later, monthOf, nameOf, spanOf } from "./spans.js";
 import { scheduleOf } from "./terms.js";
@@ -84,7 +84,8 @@ function bill(metrics, features) {
   const section = live("Bill", async () => {
     const [found] = (await ask("/v1/bills", own?.day ? { from: own.period.start, to: own.period.end } : { period: month ?? "current" })).bills;
     const named = (lines) => lines.filter((one) => (one.feature ? features.includes(one.feature) : metrics.includes(one.metric)));
-    const shown = found && { ...found, usage: named(found.usage), features: named(found.features), adjustments: named(found.adjustments) };
+    const shown = found && { ...found, usage: named(found.usage), features: named(found.features),
+      adjustments: found.adjustments.filter((one) => one.metric === PLANS || named([one]).length) };
     section.hidden = !shown || (shown.state !== "closed" && !shown.adjustments.length);
     // A customer token doesn't read the zones of metrics.
     const zone = ({ period }) => own?.time_zone ?? `Etc/GMT${offsetOf(period.end)}`;

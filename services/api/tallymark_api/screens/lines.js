@@ -10,7 +10,7 @@ const days = ({ start, end }, zone) => `${day(start, zone)} to ${day(Date.parse(
 
 export const stateOf = (bill) => [bill.state === "closed" ? badge("closed") : STATES[bill.state], bill.is_changing && ", being changed"];
 
-const PLANS = "tallymark.plans"; // the metric of the adjustments of plans and seats
+export const PLANS = "tallymark.plans"; // the metric of the adjustments of plans and seats
 
 export const causeOf = (one) => (one.metric === PLANS ? "backdated subscription" : one.is_revert ? `revert of ${one.correction}` : one.correction || "late, voided or loaded usage");
 

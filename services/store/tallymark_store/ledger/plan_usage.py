@@ -202,12 +202,13 @@ class PlanUsage:
         return -1
 
     def _line_of_overage(self, plans: list[PlanLine], place: int, use: Use) -> int:
-        """Return the line that gets an interval's overage: a soft limit comes first, then a plan, then a base plan."""
+        """Return the line that gets an interval's overage: a soft limit comes first, then a plan, a base plan, the first group."""
         ranked = []
         for source in use.in_force:
             number = self._line_of(plans, place, source, use.time_ns)
             is_hard = not is_payable([source], use.time_ns)
-            ranked.append((is_hard, number < 0, not replaces_default(source.every), number))
+            group = "" if source.plan is None else source.plan.group
+            ranked.append((is_hard, number < 0, not replaces_default(source.every), group, number))
         return min(ranked)[-1] if ranked else -1
 
 
