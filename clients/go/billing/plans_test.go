@@ -61,9 +61,9 @@ func TestASubscriptionIsChangedWithdrawnAndCancelled(t *testing.T) {
 	equal(t, []any{api.Left, api.RolledOver, api.Limit, api.MaxOverage, sso.Allowed, sso.Left}, []any{"260", "60", billing.LimitSoft, "7", true, ""})
 	bill, err := client.Bills.Get(ctx, account, "2025-03")
 	must(t, err)
-	features := bill.Plans[0].Features
-	equal(t, len(features), 0)
-	equal(t, bill.Plans[0], billing.PlanLine{Account: account, Features: features, Plan: "go_large", Version: 1, Period: billing.Period{Start: march, End: march.AddDate(0, 0, 14)}, Quantity: 2, IsTrial: true})
+	used := bill.Plans[0].Features
+	equal(t, len(used), 0)
+	equal(t, bill.Plans[0], billing.PlanLine{Account: account, Features: used, Plan: "go_large", Version: 1, Period: billing.Period{Start: march, End: march.AddDate(0, 0, 14)}, Quantity: 2, IsTrial: true})
 
 	subscription, err = client.Subscriptions.Subscribe(ctx, billing.SubscribeRequest{Account: account, Plan: "go_small"})
 	must(t, err)
