@@ -200,6 +200,59 @@ async def test_a_trial_has_an_allowance_of_its_own(business):
         assert await shop.billed("tries-later", "06") == (170, 30)
 
 
+async def test_a_trial_or_a_pause_lets_no_add_on_expire_unused(business):
+    rolling, extra = (
+        Plan("pro", {"api": soft(100, rollover=Rollover())}),
+        Plan("extra", {"api": soft(50)}, kind="add_on"),
+    )
+    async with business("03-01 00:00", rolling, extra, Plan("max", {"api": soft(900)})) as shop:
+        for account in ("tries", "pauses"):
+            await shop.subscribe(account, "pro")
+            await shop.subscribe(account, "extra")
+            await shop.use(account, 80)
+        await shop.move_to("03-10 00:00")
+        await shop.subscribe("tries", "max", trial_days=7)
+        await shop.pause("pauses", "pro")
+        await shop.resume("pauses", "pro", when=at("03-17 00:00"))
+        await shop.move_to("04-02 00:00")
+        assert [await shop.left(one) for one in ("tries", "pauses")] == [70 + 100 + 50] * 2
+
+
+async def test_a_return_without_an_anchor_brings_no_second_allowance(business):
+    async with business("03-10 14:01", Plan("pro", {"api": soft(100)})) as shop:
+        await shop.subscribe("acme", "pro", anchor=at("03-10 14:00"), when=at("03-10 14:00"))
+        await shop.use("acme", 80)
+        await shop.cancel("acme", when="now")
+        await shop.subscribe("acme", "pro")
+        assert await shop.left("acme") == 20
+
+
+async def test_a_start_at_the_months_end_moves_with_a_restart(business):
+    plans = Plan("pro", {"api": soft(100)}), Plan("extra", {"api": soft(50)}, kind="add_on")
+    async with business("03-01 00:00", *plans) as shop:
+        await shop.subscribe("acme", "pro")
+        await shop.subscribe("acme", "extra", when="month_end")
+        await shop.move_to("03-10 14:01")
+        await shop.subscribe("acme", "pro", anchor=at("03-10 14:00"), first_month="new")
+        await shop.move_to("04-10 13:00")
+        assert await shop.left("acme") == 100
+        await shop.move_to("04-10 15:00")
+        assert await shop.left("acme") == 150
+
+
+async def test_a_restart_refills_no_paused_subscription(business):
+    plans = Plan("pro", {"api": soft(100)}), Plan("extra", {"api": soft(50)}, kind="add_on")
+    async with business("03-01 00:00", *plans) as shop:
+        await shop.subscribe("acme", "pro")
+        await shop.subscribe("acme", "extra")
+        await shop.use("acme", 150)
+        await shop.pause("acme", "extra")
+        await shop.move_to("03-10 14:01")
+        await shop.subscribe("acme", "pro", anchor=at("03-10 14:00"), first_month="new")
+        await shop.resume("acme", "extra")
+        assert await shop.left("acme") == 100
+
+
 async def test_the_last_days_of_a_contract_bring_no_allowance(business):
     async with business("03-01 00:00", Plan("pro", {"api": Allowance(500)})) as shop:
         await shop.subscribe("hours", "pro", ends_at=at("04-01 17:00"))

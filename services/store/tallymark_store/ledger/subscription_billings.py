@@ -107,7 +107,7 @@ def subscribed(
         )  # while the month is still the former billing's
         former = schedule.calendar.months.billing_at(kept_ns) or billings[0]
         kept = Anchor(wanted.month, former.day, former.clock_ns, former.zone)
-        new |= schedule.anchorings(_instant_of(kept), kept_ns, but=group)
+        new = schedule.scheduled_groups() | new | schedule.anchorings(_instant_of(kept), kept_ns, but=group)
     return Subscribed(schedule.changes(new, _months_with(schedule.calendar.months, billing, zone)), billing)
 
 

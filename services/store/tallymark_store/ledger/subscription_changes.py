@@ -340,10 +340,12 @@ class Schedule:
 
     def moved_by(self, months: AccountMonths) -> list[TimelineChange]:
         """Return the changes by which the facts that wait for a term's end follow a new billing day."""
-        scheduled = (
-            group for group, phases in self._timelines.items() if phases and phases[-1].start_ns > self.now_ns
-        )
-        return self.changes({group: [] for group in scheduled}, months) if self.has_terms else []
+        return self.changes(self.scheduled_groups(), months) if self.has_terms else []
+
+    def scheduled_groups(self) -> NewFacts:
+        """Return no facts for each group in which a change is scheduled, so that its timeline is derived again."""
+        timelines = self._timelines.items()
+        return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
     def _change(self, group: str, new: list[Fact], calendar: Calendar, number: int) -> TimelineChange | None:
         """Return what some facts change in a group; None if the call that has made them is a repeat."""

@@ -50,11 +50,12 @@ def tranches_of(
     """Return the tranches of a plan grant's window, by the terms of one of its instants.
 
     What `Rollover.max` would remove expires with the window. The grant's end counts only in its last window, so a
-    cancellation never reorders the months before.
+    cancellation never reorders the months before. A trial or a pause reorders nothing.
     """
     amount = plan.amount_at(time_ns, window.start_ns, carried)
-    if amount == UNLIMITED or plan.expires_ns <= window.end_ns or not plan.rolls_over:
-        return [Tranche(min(window.end_ns, plan.expires_ns), amount)]
+    expires_ns = TIME_END_NS if plan.is_suspended else plan.expires_ns
+    if amount == UNLIMITED or expires_ns <= window.end_ns or not plan.rolls_over:
+        return [Tranche(min(window.end_ns, expires_ns), amount)]
     own = plan.amount_at(time_ns, window.start_ns, ())
     later = surviving(carried, plan.step_at(time_ns)[2].rollover, own=own)
     end = Anchor.at(window.end_ns, zone)

@@ -81,6 +81,7 @@ class PlanGrant(NamedTuple):
     resumes: int = 0  # the key of a grant; 0: none
     resumes_rollover: bool = False  # whether that grant rolls over
     may_inherit: bool = True  # False: its first window begins unused, whatever other grants have covered
+    is_suspended: bool = False  # whether a trial or a pause ends it, so that its amounts don't expire with it
 
     @property
     def is_trial(self) -> bool:
@@ -101,9 +102,8 @@ class PlanGrant(NamedTuple):
         """
         if earlier.trial_starts_ns != self.trial_starts_ns:
             return False
-        return not self.cycles or self.cycles[0].anchor_ns == (
-            earlier.cycles[-1].anchor_ns if earlier.cycles else 0
-        )
+        former_ns = earlier.cycles[-1].anchor_ns if earlier.cycles else 0
+        return not self.cycles or self.cycles[0].anchor_ns in {0, former_ns}
 
     def step_at(self, time_ns: int) -> tuple[int, Phase, Included]:
         """Return the step that holds at an instant; the first one before the grant starts."""
@@ -165,6 +165,9 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
                 if suspended is not None and not grant.is_trial and suspended.every == grant.every:
                     grant = _resuming(grant, suspended)
                 found.append(_with_phase(grant, phase, included))
+        if suspended is not None and suspended.is_suspended and phase.paid is not None:
+            position = found.index(suspended)
+            suspended = found[position] = _following_anchor(suspended, phase.paid)
         if phase.paid is None or phase.paid is phase:
             suspended = None
         last, follows_trial = included, bool(phase.trial_starts_ns)
@@ -209,6 +212,14 @@ def _resuming(grant: PlanGrant, suspended: PlanGrant) -> PlanGrant:
     )
 
 
+def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
+    """Return a suspended grant whose last window ends as the subscription's does, whatever anchor that gets meanwhile."""
+    every = suspended.steps[-1][2].every
+    if every not in LENGTHS:
+        return suspended
+    return suspended._replace(cycles=with_cycle(suspended.cycles, paid, LENGTHS[every]))
+
+
 def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
     """Return a grant that lasts through a phase. A step begins where the allowance changes, or the line of the bill."""
     _, former, had = grant.steps[-1] if grant.steps else (0, phase, None)
@@ -230,7 +241,8 @@ def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
     term = grant.fixed_term
     if phase.ends_contract and terms_ns < phase.start_ns:
         term = Period(max(grant.starts_ns, terms_ns), phase.start_ns)
-    return grant._replace(expires_ns=phase.start_ns, fixed_term=term)
+    is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
+    return grant._replace(expires_ns=phase.start_ns, fixed_term=term, is_suspended=is_suspended)
 
 
 def grants_of(timelines: Timelines, plans: Plans, uid: int, terms_ns: int) -> dict[int, PlanGrant]:
