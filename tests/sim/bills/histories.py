@@ -6,17 +6,17 @@ import asyncio
 import datetime as dt
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from tallymark import AsyncClient, Event, OutcomeUnknownError, TallymarkError
 
 from ..world.loop import SimulationError
-from .model import FIRST, METRICS, NEVER, Facts, Grant, Move, Span, Usage
-from .plan_model import Version
-from .plan_steps import Subscriber
+from .calendars import DAY, FIRST, HOUR, MINUTE, NEVER, SECOND, Anchor, Months, Span
+from .model import Facts, Grant, Move, Usage
+from .plan_steps import Subscriber, in_round
+from .timelines import Version
 
-DAY, HOUR, MINUTE = dt.timedelta(days=1), dt.timedelta(hours=1), dt.timedelta(minutes=1)
 ZONES = ("UTC", "Asia/Kolkata", "Pacific/Auckland", "America/Los_Angeles")
 MODELS = ("small", "large")
 _REPORTABLE = 32 * DAY  # a sender reports no older usage
@@ -34,7 +34,7 @@ async def done(call: Callable[..., Awaitable[Any]], *args: Any, **options: Any) 
 
 
 class History:
-    """The steps of two accounts. The owner sets `client` and `now`.
+    """The steps of two accounts. The owner calls `set_round` first.
 
     Attributes:
         facts: all that has happened.
@@ -46,7 +46,15 @@ class History:
     client: AsyncClient
     now: dt.datetime
 
-    def __init__(self, number: int, rng: random.Random, rates: Any, start: dt.datetime, trace: Any) -> None:
+    def __init__(
+        self,
+        number: int,
+        rng: random.Random,
+        rates: Any,
+        start: dt.datetime,
+        metrics: Sequence[str],
+        trace: Any,
+    ) -> None:
         self.facts = Facts((f"payer {number}", f"trial {number}"), rates)
         self.closed: dict[str, list[Span]] = {account: [] for account in self.facts.accounts}
         self.is_erased = False
@@ -60,8 +68,8 @@ class History:
         self._start = start
         self._trace = trace
         # The model doesn't know the nanosecond at which an erasure ends amounts.
-        metrics = [one for one in METRICS if not (self.will_be_erased and one.startswith("time_"))]
-        self._metrics = ["sum", "sum", *rng.sample(metrics, 3)]
+        metrics = [one for one in metrics if not (self.will_be_erased and one.startswith("time_"))]
+        self._metrics = ["sum", "sum", *rng.sample(metrics, min(3, len(metrics)))]
         self._names = (f"{number}.{count}" for count in range(10**6))
 
     async def prepare(self, plans: dict[str, Version]) -> None:
@@ -69,7 +77,8 @@ class History:
         rng = self._rng
         for account in self.facts.accounts:
             if rng.random() < 0.5:
-                day, zone = self.facts.billing[account] = rng.choice((1, 9, 17, 31)), rng.choice(ZONES)
+                day, zone = rng.choice((1, 9, 17, 31)), rng.choice(ZONES)
+                self.facts.billing[account] = Months([(FIRST, Anchor(day, zone))])
                 await done(
                     self.client.accounts.set_billing, account, day=day, time_zone=zone, since="2023-10-01"
                 )
@@ -87,10 +96,16 @@ class History:
 
     async def _add_subscriber(self, account: str, plans: dict[str, Version]) -> None:
         facts = self.facts
-        subscriber = self.subscribers[account] = Subscriber(account, facts, self._rng, plans, done)
+        subscriber = Subscriber(account, facts, self._rng, plans, done, self.counts, self._trace)
+        self.subscribers[account] = subscriber
+        self.set_round(self.client, self.now)
         if account not in facts.billing or self._rng.random() < 0.7:
-            _, zone = facts.billing.setdefault(account, (self._rng.choice((9, 17)), self._rng.choice(ZONES)))
-            await subscriber.begin(self.client, facts.month(account, self._start)[0], zone)
+            await subscriber.begin(self._start, self._rng.choice(ZONES))
+
+    def set_round(self, client: AsyncClient, now: dt.datetime) -> None:
+        """Set the client and the time of the next steps."""
+        for one in (self, *self.subscribers.values()):
+            one.client, one.now = client, now
 
     async def step(self, *, may_join: bool) -> None:
         """Make a step, or none."""
@@ -103,7 +118,7 @@ class History:
             self._undo,
         ]
         step = self._rng.choice(
-            steps + [self._move] * may_join + [self._subscribe] * 4 * bool(self.subscribers)
+            steps + [self._move] * may_join + [self._subscribe] * 8 * bool(self.subscribers)
         )
         if not self.is_erased and await step() is not False:
             self.counts[step.__name__.lstrip("_")] += 1
@@ -129,12 +144,12 @@ class History:
         self.counts["erase"] += 1
         await done(self.client.accounts.erase, self.facts.accounts[1])
         if subscriber := self.subscribers.pop(self.facts.accounts[1], None):
-            subscriber.erase(self.now)
+            subscriber.erase()
 
     # ------------------------------------------------------------ events
 
     def _time(self, account: str) -> dt.datetime:
-        """Return an instant that no other event has: mostly of the last days, sometimes weeks ago, or at the edge of a month."""
+        """Return an instant that no other event has: mostly of the last days, sometimes weeks ago, or at the edge of a month or a phase."""
         rng = self._rng
         while True:
             time = (self.now - rng.choice((3, 3, 20, 70)) * rng.random() * DAY).replace(
@@ -142,19 +157,21 @@ class History:
             )
             if rng.random() < 0.15:
                 time = self.facts.month(account, time)[0] - rng.choice((0, 20)) * MINUTE
-            time += rng.randrange(600) * dt.timedelta(seconds=1)
-            if self._start <= time < self.now - HOUR and all(one.time != time for one in self.facts.events):
+            time += rng.randrange(600) * SECOND
+            edges = [one.starts for phases in self.facts.timelines(account).values() for one in phases]
+            if rng.random() < 0.2 and (edges := [one for one in edges if one < self.now][-6:]):
+                time = rng.choice(edges).replace(microsecond=0) + rng.choice((-3_600, -1, 0, 3_600)) * SECOND
+            is_free = not in_round(time) and all(one.time != time for one in self.facts.events)
+            if self._start <= time < self.now - HOUR and is_free:
                 return time
 
     def _may_change(self, event: Usage) -> bool:
         """Return whether a change reaches the sender's endpoint or an adjustment: the sender alone says what is too old for it."""
         payer = self.facts.payer(event.account, event.time)
-        is_closed = self.facts.month(payer, event.time) in self.closed[payer]
-        return (
-            event.metric != "sum"
-            or event.time > self.now - _REPORTABLE
-            or (is_closed and event.time.minute < 10)
-        )
+        month, hour = self.facts.month(payer, event.time), event.time.replace(minute=0, second=0)
+        is_cut = hour < month[0] or month[1] < hour + HOUR  # a sender compares only whole hours with a bill
+        is_adjusted = month in self.closed[payer] and not is_cut
+        return event.metric != "sum" or event.time > self.now - _REPORTABLE or is_adjusted
 
     def _new_events(self, metric: str, load: str = "") -> list[Usage]:
         rng, found = self._rng, []
@@ -266,7 +283,7 @@ class History:
         rng, account = self._rng, self._rng.choice(self.facts.accounts)
         starts = self._time(account).replace(minute=15, second=0)
         # No two grants are gone at the same instant, so that their age doesn't matter.
-        expires = starts + rng.choice((10, 45, 900)) * DAY + dt.timedelta(seconds=1 + len(self.facts.grants))
+        expires = starts + rng.choice((10, 45, 900)) * DAY + (1 + len(self.facts.grants)) * SECOND
         await self._add_grant(Grant(account, rng.randint(20, 300), starts, expires))
 
     async def _add_grant(self, grant: Grant) -> None:
@@ -277,17 +294,7 @@ class History:
         self.facts.grants.append(grant)
 
     async def _subscribe(self) -> None:
-        account = self._rng.choice(sorted(self.subscribers))
-        past = self._time(account).replace(minute=12, second=len(self.counts))
-        is_open = all(end <= past for _, end in self.closed[account]) and past > self.facts.rates[0][0]
-        kind = await self.subscribers[account].step(self.client, self.now, past if is_open else None)
-        self._trace(
-            account,
-            "%s: %s",
-            kind,
-            {key[1]: terms for key, terms in self.facts.terms.items() if key[0] == account},
-        )
-        self.counts[kind] += 1
+        await self.subscribers[self._rng.choice(sorted(self.subscribers))].step(self._start)
 
     async def _move(self) -> bool:
         facts, (payer, trial) = self.facts, self.facts.accounts
@@ -296,16 +303,10 @@ class History:
         since = max([FIRST, *(end for months in self.closed.values() for _, end in months)])
         if facts.billing:
             since = max(since, *(facts.month(account, self.now)[0] for account in facts.accounts))
-        move, replay = Move(self.now, since, not facts.moves), facts.replay(self.now)[1]
+        move, replay = Move(self.now, since, not facts.moves), facts.replay(self.now)
         if move.is_join:
-            usable = replay.usable(trial, self.now)
-            move.grants = [
-                place
-                for place in usable
-                if place < len(facts.grants)
-                and not facts.grants[place].every
-                and replay.left(place, self.now)
-            ]
+            left = replay.left(trial, self.now)
+            move.grants = [at for at, one in enumerate(facts.grants) if left.get(at) and not one.every]
             await done(self.client.accounts.join, trial, into=payer)
         else:
             await done(self.client.accounts.separate, trial)

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import calendar
 import datetime as dt
-from collections import Counter
+from collections import defaultdict
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import partial
 from itertools import pairwise
-from zoneinfo import ZoneInfo
+from typing import NamedTuple
 
-from .plan_model import NEVER, TICK, Pool, Span, Term, pools_of, term_at
+from .calendars import DAY, NEVER, TICK, Months, Span
+from .plan_model import Piece, Pool
+from .timelines import ADD_ON, Fact, Phase, Window, phase_at, timeline_of
 
-FIRST = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 FEATURE = "credits"  # draws on the metric `sum`, at a rate for each model
 COPY = "copy"  # counts the events of `sum` that are in no load
 METRICS = ("count", "sum", "max", "min", "latest", "average", "count_unique", "time_sum", "time_average")
+DEFAULT_PLAN = "free"
+BASE, SECOND_PRODUCT = "", "voice"  # groups of base plans
+_HORIZON = 260 * DAY  # after the feature's creation; timelines end there
 
 
 @dataclass
@@ -62,33 +65,39 @@ class Facts:
     rates: list[
         tuple[dt.datetime, dict[str, int]]
     ]  # from an instant on; the first entry is the feature's creation
-    billing: dict[str, tuple[int, str]] = field(default_factory=dict)  # the day and the zone
+    billing: dict[str, Months] = field(default_factory=dict)  # of the accounts that have a billing day
     events: list[Usage] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
     moves: list[Move] = field(default_factory=list)
-    terms: dict[tuple[str, str], list[Term]] = field(default_factory=dict)  # by account and group of plans
-    default: int = (
-        0  # the monthly amount of the default plan, from the feature's creation on; 0: there is none
-    )
+    subscriptions: dict[tuple[str, str], list[Fact]] = field(default_factory=dict)  # by account and group
+    default: int = 0  # the monthly amount of the default plan, from the feature's creation on; 0: none
+    _timelines: dict[tuple[object, ...], list[Phase]] = field(default_factory=dict)
+
+    def months(self, account: str) -> Months:
+        """Return an account's billing months."""
+        return self.billing.get(account) or Months()
 
     def month(self, account: str, time: dt.datetime) -> Span:
         """Return the account's month that has an instant."""
-        day, name = self.billing.get(account, (1, "UTC"))
-
-        def beginning(number: int) -> dt.datetime:
-            year, month = divmod(number, 12)
-            last = calendar.monthrange(year, month + 1)[1]
-            return dt.datetime(year, month + 1, min(day, last), tzinfo=ZoneInfo(name)).astimezone(dt.UTC)
-
-        number = time.year * 12 + time.month
-        while beginning(number) > time:
-            number -= 1
-        return beginning(number), beginning(number + 1)
+        return self.months(account).span(time)
 
     def name(self, account: str, month: Span) -> str:
         """Return the name of a month."""
-        zone = ZoneInfo(self.billing.get(account, (1, "UTC"))[1])
-        return f"{(month[1] - dt.timedelta(seconds=1)).astimezone(zone):%Y-%m}"
+        return self.months(account).name(month)
+
+    def default_at(self, time: dt.datetime) -> int:
+        """Return the default plan's amount at an instant."""
+        return self.default if time >= self.rates[0][0] else 0
+
+    def timelines(self, account: str) -> dict[str, list[Phase]]:
+        """Return the timelines of an account's subscriptions, by group."""
+        found, months = {}, self.months(account)
+        for (own, group), facts in self.subscriptions.items():
+            if own == account:
+                if (key := (account, group, len(facts), *months.anchors)) not in self._timelines:
+                    self._timelines[key] = timeline_of(facts, months, self.rates[0][0] + _HORIZON)
+                found[group] = self._timelines[key]
+        return found
 
     @property
     def term(self) -> Span:
@@ -132,156 +141,206 @@ class Facts:
             if change.time <= start and self.payer(change.account, start) == account
         )
 
-    def feature(self, account: str, month: Span) -> tuple[int, int]:
-        """Return what is included and over on a bill. An account's month counts where its last instant does."""
-        included = over = 0
-        for one, cost, beyond in self.replay(NEVER)[0]:
-            last = self.month(one.account, one.time)[1] - dt.timedelta(seconds=1)
-            if month[0] <= last < month[1] and self.payer(one.account, last) == account:
-                included, over = included + cost - beyond, over + beyond
-        return included, over
+    def billed(self, account: str, month: Span) -> list[tuple[str, Span]]:
+        """Return whose months are on a bill, with their features and plans. A month counts where its last instant does."""
+        found = []
+        for one in self.accounts:
+            own = self.month(one, month[0])
+            while own[1] <= month[1]:
+                if self.payer(one, own[1] - TICK) == account:
+                    found.append((one, own))
+                own = self.month(one, own[1])
+        return found
+
+    def plan_lines(self, account: str, month: Span) -> list[PlanLine]:
+        """Return the parts of an account's own month with the same plan, version, quantity and trial state."""
+        found, timelines = [], {BASE: []} | self.timelines(account)
+        for group, phases in timelines.items():
+            cuts = {*month, self.rates[0][0], *(one.starts for one in phases)}
+            for start, end in pairwise(sorted(one for one in cuts if month[0] <= one <= month[1])):
+                phase = phase_at(phases, start)
+                if (terms := phase.terms) is not None:
+                    what = terms.version.plan, terms.version.number, terms.quantity, bool(phase.trial)
+                    what += (group != ADD_ON and terms.version.amount is not None,)
+                elif group == BASE and self.default_at(start):
+                    what = DEFAULT_PLAN, 1, 1, False, False
+                else:
+                    continue
+                is_longer = found and found[-1] == PlanLine(group, *what, found[-1].starts, start)
+                found.append(PlanLine(group, *what, found.pop().starts if is_longer else start, end))
+        return found
 
     def left(self, account: str, now: dt.datetime) -> int:
         """Return what an account has left."""
-        replay = self.replay(now)[1]
-        return sum(replay.left(place, now) for place in replay.usable(account, now))
+        return sum(self.replay(now).left(account, now).values())
 
-    def pools(self, account: str) -> list[Pool]:
-        """Return what an account's subscriptions include."""
-        return [
-            pool
-            for (own, group), terms in self.terms.items()
-            if own == account
-            for pool in pools_of(group, terms)
-        ]
-
-    def plans(self, account: str, time: dt.datetime) -> set[tuple[str, int, int]]:
-        """Return an account's subscriptions of an instant, each with its version and its quantity."""
-        found = (term_at(terms, time) for (own, _), terms in self.terms.items() if own == account)
-        return {(one.version.plan, one.version.number, one.quantity) for one in found if one.version}
-
-    def replay(self, now: dt.datetime) -> tuple[list[tuple[Usage, int, int]], Replay]:
-        """Return each event with its cost and its overage, and the grants after all of them."""
-        replay, found = Replay(self), []
+    def replay(self, now: dt.datetime = NEVER) -> Replay:
+        """Return the grants and the allowances after all events up to an instant."""
+        replay = Replay(self)
+        applies = {
+            account: min(
+                [
+                    self.rates[0][0],
+                    *(one.starts for one in self.grants if one.account == account),
+                    *(
+                        one.starts
+                        for phases in self.timelines(account).values()
+                        for one in phases
+                        if one.terms and one.terms.amount is not None
+                    ),
+                ]
+            )
+            for account in self.accounts
+        }
         for step in sorted([*self.counting("sum"), *self.moves], key=lambda one: one.time):
             if step.time > now:
                 break
             if isinstance(step, Move):
                 replay.move(step)
-            elif step.time >= min(
-                [
-                    self.rates[0][0],
-                    *(one.starts for one in self.grants if one.account == step.account),
-                    *(one.starts for one in self.pools(step.account)),
-                ]
-            ):
+            elif step.time >= applies[step.account]:
                 rates = next(
                     (rates for since, rates in reversed(self.rates) if since <= step.time), self.rates[0][1]
                 )
-                cost = max(step.value, 0) * rates[step.model]
-                found.append((step, cost, replay.draw(step.account, step.time, cost)))
-        return found, replay
+                replay.draw(step.account, step.time, max(step.value, 0) * rates[step.model])
+        return replay
+
+
+class PlanLine(NamedTuple):
+    """A part of a month."""
+
+    group: str
+    plan: str
+    version: int
+    quantity: int
+    is_trial: bool
+    replaces_default: bool
+    starts: dt.datetime
+    ends: dt.datetime
+
+
+Source = int | str | None  # the position of a grant, the group of a subscription, or the default allowance
+
+
+class Drawn(NamedTuple):
+    """A part of an event's cost."""
+
+    account: str
+    time: dt.datetime
+    source: Source  # that has covered it, or has the overage
+    included: int = 0
+    over: int = 0
+    over_hard_limit: int = 0
 
 
 class Replay:
-    """Grants, while events draw on them in the order of time."""
+    """Grants and allowances, while events draw on them in the order of time.
+
+    Attributes:
+        drawn: all that events have drawn.
+    """
 
     def __init__(self, facts: Facts) -> None:
+        self.drawn: list[Drawn] = []
         self._facts = facts
         self._grants = dict(enumerate(Grant(**vars(one)) for one in facts.grants))
-        self._used: dict[tuple[int, dt.datetime], int] = {}  # by grant and end of its window
+        self._used: dict[tuple[str, Source, dt.datetime], int] = defaultdict(int)  # by the window's end
         self._moved: list[int] = []
-        self._draws: list[tuple[int, dt.datetime, int]] = []  # a grant, a time and an amount
-        self._pools: dict[int, Pool] = {}
-        self._defaults: dict[str, int] = {}  # by account, the place of its default allowance
-        for account in facts.accounts:
-            for pool in facts.pools(account):
-                self._pools[place := len(self._grants)] = pool
-                self._grants[place] = Grant(account, 0, pool.starts, pool.expires, "month")
-            if facts.default:
-                self._defaults[account] = len(self._grants)
-                self._grants[len(self._grants)] = Grant(
-                    account, facts.default, facts.rates[0][0], every="month"
+        self._pools = {
+            account: {
+                group: Pool(phases, facts.months(account).zone)
+                if group == ADD_ON
+                else Pool(
+                    phases, facts.months(account).zone, facts.default_at, partial(self._default_use, account)
                 )
+                for group, phases in facts.timelines(account).items()
+            }
+            for account in facts.accounts
+        }
 
-    def _end(self, place: int, time: dt.datetime) -> dt.datetime:
-        grant = self._grants[place]
-        if grant.every == "month":
-            return min(self._facts.month(grant.account, time)[1], grant.expires)
-        return grant.expires
+    def _has_default(self, account: str, time: dt.datetime) -> bool:
+        """Return whether the default allowance is in force: a recurring grant or a base plan replaces it."""
+        bases = [
+            phase_at(phases, time).terms
+            for group, phases in self._facts.timelines(account).items()
+            if group != ADD_ON
+        ]
+        return (
+            bool(self._facts.default_at(time))
+            and not any(one and one.amount is not None for one in bases)
+            and not any(self._grants[one].every for one in self._own_grants(account, time))
+        )
 
-    def usable(self, account: str, time: dt.datetime) -> list[int]:
-        """Return an account's grants of an instant: what is gone soonest, and then the oldest, first."""
-        own = [
-            place
-            for place, one in self._grants.items()
+    def _default_use(self, account: str, window: Window, time: dt.datetime) -> int:
+        own = (one for one in self.drawn if (one.account, one.source) == (account, None))
+        used = sum(one.included for one in own if window.starts <= one.time < time)
+        return used if self._has_default(account, time - TICK) else 0
+
+    def _own_grants(self, account: str, time: dt.datetime) -> list[int]:
+        return [
+            position
+            for position, one in self._grants.items()
             if one.account == account and one.starts <= time < one.expires
         ]
-        default, add_ons = (
-            self._defaults.get(account),
-            [place for place, pool in self._pools.items() if pool.group],
-        )
-        if any(self._grants[place].every and place not in {default, *add_ons} for place in own):
-            own = [place for place in own if place != default]
-        return sorted(own, key=lambda place: (self._end(place, time), self._seniority(place)))
 
-    def _seniority(self, place: int) -> tuple[int, str, dt.datetime]:
-        grant = self._grants[place]
-        if place in self._pools:
-            return 1, self._pools[place].group, FIRST
-        return (0 if place in self._defaults.values() else 2), "", grant.starts if grant.every else FIRST
+    def usable(self, account: str, time: dt.datetime) -> dict[Source, list[Piece]]:
+        """Return what an account has at an instant: the default allowance, base plans, the add-on, and grants by age."""
+        found: dict[Source, list[Piece]] = {}
+        month_end = self._facts.month(account, time)[1]
 
-    def _drawn(self, places: list[int], span: Span) -> int:
-        return sum(
-            amount for place, time, amount in self._draws if place in places and span[0] <= time < span[1]
-        )
+        def add(source: Source, amount: int, end: dt.datetime) -> None:
+            found[source] = [Piece(end, end, max(amount - self._used[account, source, end], 0))]
 
-    def _used_of_pool(self, place: int, month: Span) -> int:
-        """Return what is used of a pool in a month, with the usage that the pool has kept."""
-        pool, account, replaced = self._pools[place], self._grants[place].account, []
-        if month[0] < pool.starts:
-            replaced = [
-                other
-                for other, one in self._pools.items()
-                if (self._grants[other].account, one.group) == (account, pool.group)
-            ]
-            if not pool.group and self._defaults.get(account) in self.usable(account, pool.starts - TICK):
-                replaced.append(self._defaults[account])
-        return self._drawn([place], month) + self._drawn(replaced, (month[0], pool.starts))
+        if self._has_default(account, time):
+            add(None, self._facts.default, month_end)
+        for group in (BASE, SECOND_PRODUCT, ADD_ON):
+            if pool := self._pools[account].get(group):
+                pool.advance(time)
+                found |= {group: pool.pieces()} if pool.is_in_force else {}
+        for position in sorted(self._own_grants(account, time), key=lambda one: self._grants[one].starts):
+            grant = self._grants[position]
+            add(position, grant.amount, min(month_end if grant.every else NEVER, grant.expires))
+        return found
 
-    def left(self, place: int, time: dt.datetime) -> int:
-        """Return what a grant has left."""
-        return sum(amount for _, amount in self._parts(place, time))
+    def left(self, account: str, time: dt.datetime) -> dict[Source, int]:
+        """Return what is left of each source."""
+        return {
+            source: sum(one.amount for one in pieces) for source, pieces in self.usable(account, time).items()
+        }
 
-    def _parts(self, place: int, time: dt.datetime) -> list[tuple[dt.datetime, int]]:
-        """Return what a grant has left, by when it would expire."""
-        end = self._end(place, time)
-        if (pool := self._pools.get(place)) is None:
-            return [(end, max(self._grants[place].amount - self._used.get((place, end), 0), 0))]
-        month_of = partial(self._facts.month, self._grants[place].account)
-        used, default = partial(self._used_of_pool, place), 0 if pool.group else self._facts.default
-        units, parts = Counter(pool.units(month_of(time), time, month_of, used, default)), []
-        for months in range(max(units, default=0) + 1):
-            parts.append((end, units[months]))
-            end = month_of(end)[1]
-        return parts
-
-    def draw(self, account: str, time: dt.datetime, cost: int) -> int:
-        """Draw a cost from what expires first, and return what no grant has covered."""
-        parts = [(*part, place) for place in self.usable(account, time) for part in self._parts(place, time)]
-        for _, left, place in sorted(parts, key=lambda part: part[0]):
-            share, key = min(cost, left), (place, self._end(place, time))
-            self._used[key] = self._used.get(key, 0) + share
-            self._draws.append((place, time, share))
+    def draw(self, account: str, time: dt.datetime, cost: int) -> None:
+        """Draw a cost on what expires first."""
+        usable = self.usable(account, time)
+        pieces = [(source, piece) for source, own in usable.items() for piece in own]
+        for source, piece in sorted(pieces, key=lambda one: (one[1].expires, one[1].resets)):
+            share = min(cost, piece.amount)
             cost -= share
-        return cost
+            if isinstance(source, str):
+                self._pools[account][source].use(share)
+            else:
+                self._used[account, source, piece.expires] += share
+            self.drawn.append(Drawn(account, time, source, share))
+        if cost:
+            self._note_overage(account, time, cost, list(usable))
+
+    def _note_overage(self, account: str, time: dt.datetime, cost: int, sources: list[Source]) -> None:
+        """Overage goes to one source: first to one that is paid for it, and to a base plan before an add-on or a grant."""
+
+        def rank(source: Source) -> tuple[bool, int]:
+            if isinstance(source, str):
+                phase = self._pools[account][source].phase
+                return bool(phase.trial) or not phase.terms.is_soft, source == ADD_ON
+            return (True, 0) if source is None else (False, 2)
+
+        source = min(sources, key=rank, default=None)
+        self.drawn.append(Drawn(account, time, source, 0, cost, cost * rank(source)[0]))
 
     def move(self, move: Move) -> None:
         """Move what is left of some grants to the other account."""
-        for place in move.grants if move.is_join else list(self._moved):
-            grant, new = self._grants[place], -1 - len(self._moved)
+        left = self.left(self._facts.accounts[move.is_join], move.time)
+        for position in move.grants if move.is_join else list(self._moved):
+            grant, new = self._grants[position], -1 - len(self._moved)
             account = self._facts.accounts[not move.is_join]
-            self._grants[new] = Grant(account, self.left(place, move.time), move.time, grant.expires)
+            self._grants[new] = Grant(account, left.get(position, 0), move.time, grant.expires)
             self._moved.append(new)
             grant.amount = 0
 

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 from msgspec.structs import replace
 
 from tallymark_ingest.operations import join_credits
-from tallymark_protocol.messages import Mark
+from tallymark_protocol.messages import ChangeKind, Mark
 from tallymark_query.bills import differences, joined_lines, reviews, senders
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import fold
 from tallymark_store.fold.bills import Bills
+from tallymark_store.ledger import offers, subscription_changes
 from tallymark_store.ledger.account_grants import AccountGrants
+from tallymark_store.ledger.plan_usage import PlanUsage
+from tallymark_store.ledger.rules.draw_order import Tranche
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.rules.terms import Periods
+from tallymark_store.ledger.rules.timelines import Derivation
 from tallymark_store.ledger.subscription_changes import Schedule
 
 from ..mutation import Mutation, Patch
@@ -89,7 +94,43 @@ def _migrate_with_each_change() -> list[Patch]:
     return [(Schedule, "subscribe", subscribe)]
 
 
+def _withdraw_all_with_a_seat() -> list[Patch]:
+    original = Schedule.update
+
+    def update(*args: Any) -> Any:
+        withdrawal, *facts = original(*args)
+        return [replace(withdrawal, kinds=get_args(ChangeKind), only_waiting=False), *facts]
+
+    return [(Schedule, "update", update)]
+
+
+def _pay_for_a_trial() -> list[Patch]:
+    original = Derivation._trial_phase
+
+    def trial_phase(*args: Any) -> Any:
+        return replace(original(*args), trial_starts_ns=0, suspended=None)
+
+    return [(Derivation, "_trial_phase", trial_phase)]
+
+
+def _refill_with_each_anchor() -> list[Patch]:
+    original = Periods._first_of
+    return [
+        (Periods, "_first_of", lambda self, cycle, rule: original(self, cycle._replace(restarts=True), rule))
+    ]
+
+
+def _draw_without_counting_rollover() -> list[Patch]:
+    def tranches_of(plan: Any, window: Any, carried: Any, time_ns: int, _: Any) -> Any:
+        return [
+            Tranche(min(window.end_ns, plan.expires_ns), plan.amount_at(time_ns, window.start_ns, carried))
+        ]
+
+    return [(offers, "tranches_of", tranches_of)]
+
+
 _SMALL = Options(count=3, faults=False)
+_PLANS = Options(count=4, faults=False, metrics=("sum",))
 
 ALL = [
     Mutation("overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "mark_batch", lambda *_: None)]),
@@ -108,11 +149,31 @@ ALL = [
     Mutation(
         "leave_backfills_uncorrected", "BILL-", _SMALL, lambda: [(Concerned, "backfills", lambda *_: [])]
     ),
-    Mutation("cap_only_the_newest_remainder", "BILL-", _SMALL, _cap_only_the_newest_remainder),
-    Mutation("drop_rollover_on_a_change", "BILL-", _SMALL, _drop_rollover_on_a_change),
-    Mutation("migrate_with_each_change", "BILL-", _SMALL, _migrate_with_each_change),
+    Mutation("cap_only_the_newest_remainder", "BILL-", _PLANS, _cap_only_the_newest_remainder),
+    Mutation("drop_rollover_on_a_change", "BILL-", _PLANS, _drop_rollover_on_a_change),
+    Mutation("migrate_with_each_change", "BILL-", _PLANS, _migrate_with_each_change),
     Mutation(
-        "forget_the_months_usage", "BILL-", _SMALL, lambda: [(AccountGrants, "_replaced_use", lambda *_: 0)]
+        "forget_the_months_usage", "BILL-", _PLANS, lambda: [(AccountGrants, "_replaced_use", lambda *_: 0)]
     ),
-    Mutation("downgrade_at_once", "BILL-", _SMALL, lambda: [(Schedule, "_is_downgrade", lambda *_: False)]),
+    Mutation("downgrade_at_once", "BILL-", _PLANS, lambda: [(Schedule, "_is_downgrade", lambda *_: False)]),
+    Mutation(
+        "forget_early_arrivals",
+        "BILL-",
+        _PLANS,
+        lambda: [(subscription_changes, "_is_repeat", lambda *_: True)],
+    ),
+    Mutation("withdraw_all_with_a_seat", "BILL-", _PLANS, _withdraw_all_with_a_seat),
+    Mutation(
+        "end_years_with_the_month", "BILL-", _PLANS, lambda: [(Derivation, "_is_yearly", lambda *_: False)]
+    ),
+    Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
+    Mutation("refill_after_a_pause", "BILL-", _PLANS, lambda: [(AccountGrants, "_resume", lambda *_: None)]),
+    Mutation("refill_with_each_anchor", "BILL-", _PLANS, _refill_with_each_anchor),
+    Mutation("draw_without_counting_rollover", "BILL-", _PLANS, _draw_without_counting_rollover),
+    Mutation(
+        "put_overage_on_the_first_line",
+        "BILL-7",
+        _PLANS,
+        lambda: [(PlanUsage, "_line_of_overage", lambda *_: 0)],
+    ),
 ]

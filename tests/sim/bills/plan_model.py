@@ -1,107 +1,136 @@
-"""Plans and rollover in plain Python: what an account's subscriptions include at an instant, given what was drawn before."""
+"""Allowances and rollover in plain Python: what a subscription has left, while time passes and events draw on it."""
 
 from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import groupby
+from math import floor
 
-NEVER = dt.datetime(2200, 1, 1, tzinfo=dt.UTC)
-TICK = dt.timedelta(microseconds=1)
-Span = tuple[dt.datetime, dt.datetime]
-
-
-@dataclass(frozen=True)
-class Version:
-    """A version of a plan. Its allowance is monthly, and per seat."""
-
-    plan: str
-    number: int
-    amount: int | None  # None: the plan lacks the feature
-    months: int = 0  # for which a rollover lasts; 0: there is none
-    cap: int = 10**9
-
-
-@dataclass(frozen=True)
-class Term:
-    """An account's plan of one group, from an instant on."""
-
-    starts: dt.datetime
-    version: Version | None = None
-    quantity: int = 1
-    was_scheduled: bool = False
-    is_prorated: bool = False
-    is_trial: bool = False
-
-    @property
-    def amount(self) -> int | None:
-        """The monthly amount."""
-        return (
-            None
-            if self.version is None or self.version.amount is None
-            else self.version.amount * self.quantity
-        )
-
-
-def term_at(terms: list[Term], time: dt.datetime) -> Term:
-    """Return the term of an instant."""
-    return next((one for one in reversed(terms) if one.starts <= time), Term(NEVER))
+from .calendars import FIRST, NEVER, Anchor
+from .timelines import Phase, Terms, Window
 
 
 @dataclass
-class Pool:
-    """The terms of one group that include the feature, one after the other."""
+class Piece:
+    """An amount that is gone at one instant, unless it is used."""
 
-    group: str
-    terms: list[Term]
     expires: dt.datetime
+    resets: dt.datetime  # when its window ends
+    amount: int
+
+
+def _amount(terms: Terms | None) -> int | None:
+    return None if terms is None else terms.amount
+
+
+class Pool:
+    """The allowance of one subscription. Its methods take instants in rising order.
+
+    Args:
+        phases: the subscription's timeline.
+        zone: the account's.
+        default_at: returns the monthly amount that the subscription would replace at an instant.
+        default_use: returns what that amount has covered of a window, if it is in force just before an instant.
+    """
+
+    def __init__(
+        self,
+        phases: list[Phase],
+        zone: str,
+        default_at: Callable[[dt.datetime], int] = lambda _: 0,
+        default_use: Callable[[Window, dt.datetime], int] = lambda *_: 0,
+    ) -> None:
+        self._coming, self._zone = list(phases), zone
+        self._default_at, self._default_use = default_at, default_use
+        self.phase = Phase(FIRST)
+        self._paid: Phase | None = None  # the last phase that neither a trial nor a pause has suspended
+        self._own = self._used = self._trial_used = 0  # in the running window
+        self._carried: list[int] = []  # for each unit, in how many windows it can be used, this one included
+        self._since = FIRST  # from when the window has been in force
+        self._uses: list[tuple[dt.datetime, Phase, int]] = []  # all paid usage, with `_since`
 
     @property
-    def starts(self) -> dt.datetime:
-        """When the first term starts."""
-        return self.terms[0].starts
+    def is_in_force(self) -> bool:
+        """Whether the subscription includes the feature."""
+        return _amount(self.phase.terms) is not None
 
-    def own(self, month: Span, time: dt.datetime, default: int) -> int:
-        """Return the month's own amount. `default` is the allowance that the first term replaces."""
-        whole = amount = default
-        for term in self.terms:
-            if term.starts <= time:
-                if term.is_prorated and term.starts >= month[0]:
-                    amount = max(
-                        amount + (term.amount - whole) * (month[1] - term.starts) // (month[1] - month[0]), 0
-                    )
-                elif term.amount != whole or term.starts < month[0]:
-                    amount = term.amount
-                whole = term.amount
-        return amount
+    def advance(self, time: dt.datetime) -> None:
+        """Pass through all phases up to an instant."""
+        while self._coming and self._coming[0].starts <= time:
+            before, phase = self.phase, self._coming.pop(0)
+            self.phase, is_active = phase, not (phase.trial or phase.is_paused)
+            if phase.trial_window is not before.trial_window:
+                self._trial_used = 0
+            if phase.paid is None or (is_active and phase.paid.amount is None):
+                self._paid, self._carried = None, []
+            elif is_active:
+                self._enter(phase, before)
 
-    def units(
-        self,
-        month: Span,
-        time: dt.datetime,
-        month_of: Callable[[dt.datetime], Span],
-        used: Callable[[Span], int],
-        default: int,
-    ) -> list[int]:
-        """Return for each unit that a month has left how many further months it would last, the fewest first."""
-        carried: list[int] = []
-        earlier = month_of(self.starts)
-        while True:
-            instant = time if earlier == month else earlier[1] - TICK
-            term = term_at(self.terms, instant)
-            units = sorted([*carried, *[term.version.months] * self.own(earlier, instant, default)])
-            if term.version.months:
-                lapsing = max(len(units) - term.version.cap * term.quantity, 0)
-                units[:lapsing] = [0] * lapsing
-            units = units[used(earlier) :]
-            if earlier == month:
-                return units if self.expires > month[1] else [0] * len(units)
-            carried, earlier = [one - 1 for one in units if one], month_of(earlier[1])
+    def _enter(self, phase: Phase, before: Phase) -> None:
+        last, window, amount = self._paid, phase.window, phase.paid.amount
+        whole = last.paid.amount if last else 0 if phase.paid.anchor else self._default_at(phase.starts)
+        if last is None or last.window is not window:
+            if last:  # a window ends by the terms of its last instant
+                self._carried = [one for one in self._unused(last, is_whole=last.window.is_whole) if one]
+            whole *= window.starts < phase.starts
+            self._own, self._used = whole, 0 if last else self._usage_that_stays(phase, before)
+        if last is None or last.window is not window or before is not last:
+            self._since = phase.starts
+        if phase.share is not None:
+            self._own = max(self._own + floor((amount - whole) * phase.share), 0)
+        elif last is None or amount != whole:
+            self._own = amount
+        self._paid = phase
 
+    def _usage_that_stays(self, phase: Phase, before: Phase) -> int:
+        """Return what is used of a window when an allowance begins in it. Another anchor means another payment."""
+        window, anchor = phase.window, phase.paid.anchor
+        used = sum(
+            amount
+            for since, one, amount in self._uses
+            if one.window is window or (since >= window.starts and anchor in {None, one.paid.anchor})
+        )
+        return used if anchor or before.trial else used + self._default_use(window, phase.starts)
 
-def pools_of(group: str, terms: list[Term]) -> list[Pool]:
-    """Return the pools of one group's terms."""
-    parts = [(has, list(some)) for has, some in groupby(terms, lambda one: one.amount is not None)]
-    ends = [*(some[0].starts for _, some in parts[1:]), NEVER]
-    return [Pool(group, some, end) for (has, some), end in zip(parts, ends, strict=False) if has]
+    def _unused(self, phase: Phase, *, is_whole: bool = True) -> list[int]:
+        """Return for each unit that is left how many more windows it lasts. What is gone first is used first."""
+        months, most = phase.paid.rollover
+        units = sorted([*(left - is_whole for left in self._carried), *[months] * self._own])
+        excess = max(len(units) - most, 0) if months else 0
+        return [*[0] * excess, *units[excess:]][self._used :]
+
+    def pieces(self) -> list[Piece]:
+        """Return what is left, in the order in which it is used."""
+        phase = self.phase
+        if phase.trial:
+            end = self._first(
+                lambda one: one.trial_window is not phase.trial_window or not one.terms or not one.trial
+            ).starts
+            return [Piece(end, end, max(phase.trial.amount - self._trial_used, 0))]
+        units, end = self._unused(phase), phase.window.ends
+        stop = self._first(lambda one: bool(one.trial) or _amount(one.terms) is None)
+        is_suspended = stop.paid and (stop.trial or stop.is_paused)  # which takes no amount away
+        if stop.starts <= end and not is_suspended:
+            return [Piece(stop.starts, stop.starts, len(units))]
+        return [
+            Piece(self._later(end, months), min(end, stop.starts), units.count(months))
+            for months in sorted(set(units))
+        ]
+
+    def _later(self, time: dt.datetime, months: int) -> dt.datetime:
+        anchor = Anchor.at(time, self._zone)
+        for _ in range(months):
+            time = anchor.span(time)[1]
+        return time
+
+    def _first(self, holds: Callable[[Phase], bool]) -> Phase:
+        return next(filter(holds, self._coming), Phase(NEVER))
+
+    def use(self, amount: int) -> None:
+        """Draw an amount."""
+        if self.phase.trial:
+            self._trial_used += amount
+        else:
+            self._used += amount
+            self._uses.append((self._since, self.phase, amount))

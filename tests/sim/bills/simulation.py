@@ -6,7 +6,7 @@ BILL-3  a closed line and its adjustments add up to the model's line
 BILL-4  the SDK, HTTP and the export have the same figures, and each adjustment is on one bill, unless a sender has it
 BILL-5  a sender's reports and the adjustments that it hasn't settled add up to the model's usage
 BILL-6  what is left of the grants is the model's
-BILL-7  a bill ends with the model's plans
+BILL-7  a bill's plan lines and their adjustments add up to the model's, with their seats, dates and features
 """
 
 from __future__ import annotations
@@ -49,11 +49,13 @@ from ..profile import Profile
 from ..world.clock import EPOCH_NS
 from ..world.coordination import SimCoordinator
 from ..world.loop import MILLISECOND, SECOND, SimulationError
-from .histories import DAY, MINUTE, MODELS, History, done
-from .model import COPY, FEATURE, METRICS
-from .plan_model import TICK, Version
-from .plan_steps import ADD_ON, BASE_PLANS, draw_version, plan_of
+from .calendars import DAY, HOUR, MINUTE, Span
+from .histories import MODELS, History, done
+from .model import COPY, DEFAULT_PLAN, FEATURE, METRICS, Drawn
+from .plan_lines import expected_plan_lines, found_plan_lines
+from .plan_steps import GROUPS, draw_version, plan_of
 from .readers import Figures, Receiver, by_http, exported, of_bills
+from .timelines import Version
 
 _SENDER_ID = "snd_0123456789abcdef"
 _START = from_ns(EPOCH_NS) - 20 * DAY  # of all usage
@@ -68,6 +70,7 @@ class Options(calls.Options, kw_only=True):
     rounds: int = 6  # some weeks apart
     steps: int = 5  # of a history in each round
     plans: bool = True  # whether accounts subscribe
+    metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
 
 
 class BillSimulation(CallSimulation):
@@ -78,15 +81,16 @@ class BillSimulation(CallSimulation):
         super().__init__(seed, msgspec.structs.replace(options, kinds=kinds))
         self._rates = [(from_ns(EPOCH_NS), self._draw_rates())]
         self._histories = [
-            History(number, self._new_rng(), self._rates, _START, self.trace)
+            History(number, self._new_rng(), self._rates, _START, options.metrics, self.trace)
             for number in range(options.count)
         ]
         self._now = from_ns(EPOCH_NS)
-        self._metrics = list(METRICS)
+        self._metrics = list(options.metrics)
         self._numbers: dict[str, str] = {}  # of the accounts, by name
         self._closed: dict[
             tuple[str, dt.datetime], Figures
         ] = {}  # the lines of each bill, when it was first seen closed
+        self._closed_plans: dict[tuple[str, dt.datetime], Figures] = {}
         self._receiver = Receiver()
         self._plans: dict[str, Version] = {}  # the current versions
         self._default = self.rng.choice((0, 30, 80)) if options.plans else 0
@@ -109,9 +113,9 @@ class BillSimulation(CallSimulation):
             self.faults.plan(self.world.now_ns + SECOND, 400 * MILLISECOND, start_ns=self.world.now_ns)
             self.world.after(2 * SECOND, self._mend)
             self._work(self._round(number))
-            self._pass(self.rng.choice((2, 9, 16, 25)) * DAY)
+            self._pass(self.rng.choice((2, 9, 16, 25)) * DAY + 2 * HOUR)  # no month ends during a round
         for days in (0, 33):  # the second closing settles what the first has left
-            self._pass(days * DAY)
+            self._pass(days * DAY + 2 * HOUR)
             self._work(self._close_all())
         self._work(self._check_bills())
         self._work(self._check_ways())
@@ -145,7 +149,7 @@ class BillSimulation(CallSimulation):
             role.start()
         self._go(cluster.is_serving, "started")
         for history in self._histories:
-            history.client, history.now = self._client, self._now
+            history.set_round(self._client, self._now)
 
     # ------------------------------------------------------------ steps for all accounts
 
@@ -169,14 +173,14 @@ class BillSimulation(CallSimulation):
     async def _prepare(self) -> None:
         client = self._client
         self._rates[0] = self._now, self._rates[0][1]
-        for code in METRICS:
+        for code in self.options.metrics:
             await self._create(code, code, **({"time_unit": "hour"} if code == "time_sum" else {}))
         await client.features.create(self._feature())
         if self._default:  # a partition's first version of a feature holds for all earlier time
             for account in (one for history in self._histories for one in history.facts.accounts):
                 await client.entitlement(account, FEATURE)
-            await client.plans.create(Plan("free", {FEATURE: Allowance(self._default)}, default=True))
-        for code in (*BASE_PLANS, ADD_ON) if self.options.plans else ():
+            await client.plans.create(Plan(DEFAULT_PLAN, {FEATURE: Allowance(self._default)}, default=True))
+        for code in GROUPS if self.options.plans else ():
             self._plans[code] = draw_version(self.rng, code, 1)
             await client.plans.create(plan_of(self._plans[code]))
         await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get("sum")))
@@ -204,7 +208,7 @@ class BillSimulation(CallSimulation):
             self.trace("finance", "migrates to %s %s", version, when)
             for history in self._histories:
                 for subscriber in history.subscribers.values():
-                    subscriber.migrate(version, self._now, waits=when == "month_end")
+                    subscriber.migrate(version, when)
 
     async def _round(self, number: int) -> None:
         client, rng = self._client, self.rng
@@ -228,6 +232,9 @@ class BillSimulation(CallSimulation):
         async def steps(history: History) -> None:
             for _ in range(self.options.steps):
                 await history.step(may_join=number >= _BACKFILL_ROUND)
+            if number == self.options.rounds - 1 and not history.is_erased:
+                for subscriber in history.subscribers.values():
+                    await subscriber.deliver()
 
         await asyncio.gather(*map(steps, self._histories))
         await self._settle()
@@ -299,12 +306,15 @@ class BillSimulation(CallSimulation):
                 if left != (expected := history.facts.left(account, self._now + MINUTE)):
                     raise SimulationError(f"BILL-6: {account} has {left} left, not {expected}")
 
-    def _expected(self, history: History, account: str, month: Any) -> Figures:
+    def _expected(self, history: History, drawn: list[Drawn], account: str, month: Span) -> Figures:
         found, number = Figures(), self._numbers[account]
         for metric in self._metrics:
             found.add(number, metric, month[1], history.facts.total(account, metric, month))
-        for subject, amount in zip(("included", "over"), history.facts.feature(account, month), strict=True):
-            found.add(number, subject, month[1], amount)
+        for own, (start, end) in history.facts.billed(account, month):
+            for one in drawn:
+                if one.account == own and start <= one.time < end:
+                    found.add(number, "included", month[1], one.included)
+                    found.add(number, "over", month[1], one.over)
         return found
 
     async def _bills(self, period: Any, account: int | None = None) -> list[Bill]:
@@ -331,8 +341,11 @@ class BillSimulation(CallSimulation):
                 subject,
                 one,
             )
-        bills = {(str(one.account_id), one.period.end): one for one in await self._bills((_START, self._now))}
+        found = await self._bills((_START, self._now + 35 * DAY))  # open adjustments are on running bills too
+        bills = {(str(one.account_id), one.period.end): one for one in found}
+        plan_lines = found_plan_lines(found)
         for history in self._histories:
+            drawn = history.facts.replay().drawn
             for account in history.facts.accounts:
                 for month in history.months(account):
                     key, is_closed = (self._numbers[account], month[1]), month in history.closed[account]
@@ -343,7 +356,6 @@ class BillSimulation(CallSimulation):
                         month[0],
                     ):
                         raise SimulationError(f"BILL-1: {account} has {bill} for {month}")
-                    _check_plans(account, bill, history.facts.plans(account, month[1] - TICK))
                     if is_closed and self._closed.setdefault(key, Figures(lines)) != lines:
                         raise SimulationError(
                             f"BILL-2: the closed bill {key} of {account} was {self._closed[key]}, and is {lines}"
@@ -354,17 +366,25 @@ class BillSimulation(CallSimulation):
                         "BILL-3" if is_closed else "BILL-1",
                         account,
                         lines,
-                        self._expected(history, account, month),
+                        self._expected(history, drawn, account, month),
                     )
+                    plans = found_plan_lines([msgspec.structs.replace(bill, adjustments=[])] if bill else [])
+                    if is_closed:
+                        _compare(
+                            "BILL-2", account, plans[key], self._closed_plans.setdefault(key, plans[key])
+                        )
+                    expected = expected_plan_lines(history.facts, drawn, self._numbers, account, month)
+                    _compare("BILL-7", account, plan_lines[key], expected)
 
     async def _check_ways(self) -> None:
         """Compare the sums of all closed bills with the model, by each way out."""
         client, expected, adjustments = self._client, Figures(), await self._adjustments()
         names = set()
         for history in self._histories:
+            drawn = history.facts.replay().drawn
             for account in history.facts.accounts:
                 for month in history.months(account):
-                    expected |= self._expected(history, account, month)
+                    expected |= self._expected(history, drawn, account, month)
                     names.add(history.facts.name(account, month))
             await self._check_statements(history)
             self._check_reports(history, adjustments)
@@ -438,16 +458,6 @@ def _add(figures: Figures, subject: str, one: Any, sign: int = 1) -> None:
     account, end = str(one.change.account_id), from_ns(one.change.end_ns)
     figures.add(account, subject, end, sign * Fraction(after - before, unit))
     figures.add(account, "included", end, sign * included)
-
-
-def _check_plans(account: str, bill: Bill | None, expected: set[tuple[str, int, int]]) -> None:
-    lines = (
-        []
-        if bill is None
-        else [one for one in bill.plans if one.period.end == bill.period.end and not one.is_default]
-    )
-    if {(one.plan, one.version, one.quantity) for one in lines} != expected:
-        raise SimulationError(f"BILL-7: {account} has {bill}, which doesn't end with {expected}")
 
 
 def _compare(rule: str, what: str, found: Figures, expected: Figures) -> None:
