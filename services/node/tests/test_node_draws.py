@@ -19,6 +19,7 @@ from tallymark import (
     PeriodType,
     Plan,
     Rollover,
+    TallymarkError,
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
@@ -307,3 +308,20 @@ async def test_a_change_that_is_dated_back_by_a_minute_reads_the_events_of_that_
     overage = "tallymark.overage.api"
     spans = (at(5, 1), at(5, 20, 12)), (at(5, 20, 12), at(6, 1))
     assert [(await client.query("acme", overage, span)).total for span in spans] == [400, 0]
+
+
+@pytest.mark.usefixtures("no_background")
+async def test_an_account_with_a_long_history_rests_between_the_recounts_for_its_takes(site, monkeypatch):
+    for account in ("acme", "globex"):
+        await site.client.subscribe(account, "rolling")
+    await site.go_to(6, 2)
+    monkeypatch.setattr(ledger_keeper, "expected_work", lambda *_: 10**9)
+    for name in ("_REST_FACTOR", "_REST_S_MAX"):
+        monkeypatch.setattr(ledger_keeper, name, 10**9)
+    assert await site.client.take("acme", "calls", 1, timestamp=at(5, 9))
+    assert await site.client.take("acme", "calls", 1, timestamp=at(5, 9))
+    with pytest.raises(TallymarkError):
+        await site.client.take("acme", "calls", 1, timeout=0.2)
+    assert await site.client.take("globex", "calls", 1)
+    site.node._store.store.bookkeeper._rests.clear()
+    assert await site.left() == 198

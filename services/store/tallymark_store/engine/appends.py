@@ -554,11 +554,14 @@ class Appends:
             self._refuse(request, error)
 
     async def _after_recounts(self, request: AppendRequest, partition: Partition, placed: _Placed) -> None:
-        """Judge takes once the balances of all their accounts are exact."""
+        """Judge takes once the balances of all their accounts are exact.
+
+        A gateway's other requests wait behind this payload, so it is refused where it would have to wait for a rest.
+        """
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
             chains = chains_of(ledger, schemas, *placed[:2], placed.metrics.slots)
-            await self._store.bookkeeper.wait_exact(partition, chains)
+            await self._store.bookkeeper.wait_exact(partition, chains, may_rest=False)
             self._append(request, is_resolved=True)
         except Exception as error:
             self._refuse(request, error)

@@ -18,7 +18,7 @@ import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
 from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric, overage_metric
-from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
+from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.ledger.postings import event_rows, metric_keys
@@ -48,6 +48,10 @@ _URGENT_WORK: Final = 3_000  # `Replay.work` of these recounts: about a tenth of
 _BRIEF_WORK: Final = 300  # `Replay.work` of the recounts that a take or a check makes without giving way
 # The same in each attempt of `wait_exact`. It rises, since late events may arrive whenever a caller gives way.
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
+_REST_FACTOR: Final = 4  # a chain rests for so many times as long as its recount took
+_REST_S_MAX: Final = 2.0
+_RESTS: Final = "late events keep an account with a long history waiting for its recount: try again"
+_RETRY_MS: Final = 1  # the callers' own backoffs part the takes of other accounts from those of that account
 
 Chain = tuple[int, int]  # an account, and the place of a feature
 
@@ -77,7 +81,7 @@ class LedgerKeeper:
         self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
         self._early_work = 0  # of the recounts that late events have caused since the next field's instant
         self._early_since_s = -math.inf
-        self._rests: dict[Chain, float] = {}  # until when `wait_exact` begins no recount, on the loop's clock
+        self._rests: dict[Chain, float] = {}  # the ends of rests, on the loop's clock
 
     def post(self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False) -> None:
         """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
@@ -112,13 +116,16 @@ class LedgerKeeper:
         self.recount(partition, due)
         return not any(ledger.is_stale(*chain) for chain in due)
 
-    async def wait_exact(self, partition: Partition, chains: Sequence[Chain]) -> None:
+    async def wait_exact(
+        self, partition: Partition, chains: Sequence[Chain], *, may_rest: bool = True
+    ) -> None:
         """Wait until no recount of some chains is due. That holds until the caller's next `await`.
 
-        After a long recount, its chain rests for as long as the recount took. An account that makes recounts due
-        all the time therefore leaves half of the loop's time to the others.
+        After a long recount, its chain **rests**: an account that makes recounts due all the time leaves most of
+        the loop's time to the others.
 
         Raises:
+            BackpressureError: a chain rests, and the caller may not wait for that.
             TallymarkError: there is no room or no leadership, or new recounts have kept becoming due.
         """
         ledger, loop = partition.judged.ledger, asyncio.get_running_loop()
@@ -128,12 +135,14 @@ class LedgerKeeper:
             while due := [chain for chain in chains if ledger.is_stale(*chain)]:
                 if (rest_s := max(self._rests.get(chain, 0.0) for chain in due) - loop.time()) <= 0:
                     break
+                if not may_rest:
+                    raise BackpressureError(_RESTS, details={"retry_after_ms": _RETRY_MS})
                 await asyncio.sleep(rest_s)
-            began_s = loop.time()
+            long, began_s = [one for one in due if expected_work(ledger, *one) > _BRIEF_WORK], loop.time()
             await self.catch_up(partition, due)
             now_s = loop.time()
             self._rests = {chain: end_s for chain, end_s in self._rests.items() if end_s > now_s}
-            self._rests |= dict.fromkeys(due, now_s + min(now_s - began_s, RECOUNT_INTERVAL_S))
+            self._rests |= dict.fromkeys(long, now_s + min(_REST_FACTOR * (now_s - began_s), _REST_S_MAX))
         raise UnavailableError("the account's past keeps changing while its balance is recounted: try again")
 
     def check_leading(self, partition: Partition) -> None:
@@ -173,7 +182,12 @@ class LedgerKeeper:
     def not_just_recounted(self, chains: Sequence[Chain]) -> list[Chain]:
         """Return the accounts that a pass in the background may recount now, and have their next late events wait for the next pass."""
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
-        found = [chain for chain in chains if recent.get(chain, -math.inf) <= now_s - RECOUNT_INTERVAL_S]
+        found = [
+            chain
+            for chain in chains
+            if recent.get(chain, -math.inf) <= now_s - RECOUNT_INTERVAL_S
+            and self._rests.get(chain, -math.inf) <= now_s
+        ]
         if len(found) < len(chains):
             self.recounts_due.set()
         for chain in found[:_EARLY_MAX]:
