@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def run(tmp_path):
     """Return a function that runs pytest on the files of `tmp_path`, with the repository's plugins."""
     (tmp_path / "conftest.py").write_text((ROOT / "conftest.py").read_text())
-    (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\naddopts = -p no:schemathesis\n")
 
     def run(*arguments, **modules):
         for name, text in modules.items():

@@ -109,6 +109,21 @@ async def run_command(line: str, address: str, folder: Path) -> None:
     assert process.returncode == 0, f"{line}\n{out.decode()}\n{err.decode()}"
 
 
+async def run_in_process(line: str, address: str, _: Path) -> str:
+    """Run one command line in the current folder, and return its output. A new process takes ten times as long."""
+    from click.testing import CliRunner  # an installation of the SDK alone runs pages too
+
+    from tallymark_node.main import cli
+
+    words = shlex.split(line)
+    assert words[0] == "tallymark", line
+    result = await asyncio.to_thread(
+        CliRunner().invoke, cli, words[1:], env={"TALLYMARK_SERVER": address}, catch_exceptions=False
+    )
+    assert result.exit_code == 0, f"{line}\n{result.output}"
+    return result.output
+
+
 async def run_javascript(source: str, address: str, folder: Path, package: Path) -> None:
     """Run a program that imports the JavaScript client."""
     source = source.replace("localhost:7080", address)
@@ -129,7 +144,9 @@ async def run_javascript(source: str, address: str, folder: Path, package: Path)
     assert (process.returncode, output.splitlines()) == (0, promised_output(source)), output
 
 
-async def run_page(page: str, language: str, node: Any, folder: Path, package: Path) -> None:
+async def run_page(
+    page: str, language: str, node: Any, folder: Path, package: Path, command: Any = run_command
+) -> None:
     """Run a page from top to bottom. Of alternatives, take that of a language, or else the first."""
     names: dict[str, Any] = {}
     steps = [
@@ -162,7 +179,7 @@ async def run_page(page: str, language: str, node: Any, folder: Path, package: P
             elif kind == "console":
                 for line in filter(None, text.splitlines()):
                     if line != "$ tallymark dev" and " run --role " not in line:  # those start servers
-                        await run_command(line.removeprefix("$ "), node.address, folder)
+                        await command(line.removeprefix("$ "), node.address, folder)
     finally:
         if type(client := names.get("client")).__name__ == "Client":
             await asyncio.to_thread(client.close)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 import pytest
-from snippets import LANGUAGES, blocks_of, run_page, steps_of
+from snippets import LANGUAGES, blocks_of, run_command, run_in_process, run_page, steps_of
 from tools.manual.pages import generated
 
 import tallymark
@@ -42,22 +42,28 @@ def languages_of(page: str) -> list[str]:
     return alternatives or ["python"] * any(set(step) & {*LANGUAGES, "console"} for step in steps)
 
 
+def runs_of(name: str) -> list[object]:
+    """Return the runs of a page. Outside the quickstart, only the long tier starts a process for each command."""
+    languages = languages_of(PAGES[name])
+    if name == "start/quickstart.md" or all(kind != "console" for kind, _ in blocks_of(PAGES[name])):
+        return [(name, kind, run_command) for kind in languages]
+    return [
+        *((name, kind, run_in_process) for kind in languages),
+        *(pytest.param(name, kind, run_command, marks=pytest.mark.long) for kind in languages),
+    ]
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("name", "language"),
-    [
-        (name, kind)
-        for name, page in PAGES.items()
-        if name not in TESTED_ELSEWHERE
-        for kind in languages_of(page)
-    ],
+    ("name", "language", "command"),
+    [run for name in PAGES if name not in TESTED_ELSEWHERE for run in runs_of(name)],
 )
 async def test_every_snippet_runs(
-    name: str, language: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, language: str, command: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node:
-        await asyncio.wait_for(run_page(PAGES[name], language, node, tmp_path, ROOT / "clients/js"), 120)
+    async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node, asyncio.timeout(120):
+        await run_page(PAGES[name], language, node, tmp_path, ROOT / "clients/js", command)
 
 
 @pytest.mark.parametrize(("name", "test"), TESTED_ELSEWHERE.items())

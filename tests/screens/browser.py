@@ -1,13 +1,18 @@
 """A headless Chromium, driven by its DevTools protocol."""
 
 import asyncio
+import atexit
 import base64
 import contextlib
 import json
 import re
 import shutil
+import subprocess
 import tempfile
+import time
 from contextlib import asynccontextmanager
+from functools import cache
+from pathlib import Path
 
 import aiohttp
 
@@ -78,8 +83,9 @@ class Page:
         return found["result"]
 
     async def open(self):
-        """Make the tab."""
-        target = (await self.call("Target.createTarget", url="about:blank"))["targetId"]
+        """Make the tab, in a context that ends with the connection."""
+        context = await self.call("Target.createBrowserContext", disposeOnDetach=True)
+        target = (await self.call("Target.createTarget", url="about:blank", **context))["targetId"]
         self._session = (await self.call("Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
         for domain in ("Runtime", "Log", "Page", "Network"):
             await self.call(f"{domain}.enable")
@@ -175,25 +181,32 @@ class Page:
         path.write_bytes(base64.b64decode(found["data"]))
 
 
+@cache
+def _chromium():
+    """Start a browser that ends with this process, and return its address. A start takes longer than most tests."""
+    folder = Path(tempfile.mkdtemp())
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    with (folder / "log").open("wb") as log:
+        process = subprocess.Popen(
+            ["chromium", *_FLAGS, f"--user-data-dir={folder}", "about:blank"], stdout=log, stderr=log
+        )
+    atexit.register(process.wait)
+    atexit.register(process.terminate)
+    for _ in range(_SECONDS * 20):
+        if found := re.search(r"(ws://\S+)\n", text := (folder / "log").read_text(errors="replace")):
+            return found[1]
+        assert process.poll() is None, text
+        time.sleep(0.05)
+    raise AssertionError(text)
+
+
 @asynccontextmanager
 async def browser():
-    """Start a browser, and return a tab."""
-    folder = tempfile.mkdtemp()
-    process = await asyncio.create_subprocess_exec(
-        "chromium", *_FLAGS, f"--user-data-dir={folder}", "about:blank", stderr=asyncio.subprocess.PIPE
-    )
-    try:
-        async with asyncio.timeout(_SECONDS):
-            while not (found := re.search(rb"ws://\S+", await process.stderr.readline())):
-                pass
-        async with (
-            aiohttp.ClientSession() as session,
-            session.ws_connect(found[0].decode(), max_msg_size=0) as socket,
-        ):
-            page = Page(socket)
-            await page.open()
-            yield page
-    finally:
-        process.terminate()
-        await process.wait()
-        shutil.rmtree(folder, ignore_errors=True)
+    """Return a tab that shares no storage and no cache with any other."""
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(await asyncio.to_thread(_chromium), max_msg_size=0) as socket,
+    ):
+        page = Page(socket)
+        await page.open()
+        yield page
