@@ -150,7 +150,7 @@ async def until(condition):
 @pytest.mark.parametrize(
     "host",
     [
-        pytest.param(host, marks=pytest.mark.ci if number < 2 else pytest.mark.long)
+        pytest.param(host, marks=pytest.mark.ci if number == 0 else pytest.mark.long)
         for number, host in enumerate(HOSTS)
     ],
 )

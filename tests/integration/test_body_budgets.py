@@ -197,7 +197,14 @@ def test_a_body_with_too_many_values_is_refused_at_every_route(server):
     assert server.peak < MEMORY_MAX
 
 
-@pytest.mark.parametrize("name", [name for name in WITH_BODY if "/otlp/" in name])
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if "traces" in name else pytest.param(name, marks=pytest.mark.long)
+        for name in WITH_BODY
+        if "/otlp/" in name
+    ],
+)
 def test_an_export_in_protobuf_is_answered_within_the_memory(server, name):
     for kind, media, body in protobuf_bodies(name):
         assert send_at_once(server, name, media, body)[0] <= {200, 400, 413}, kind

@@ -119,7 +119,8 @@ async def move_with_kills(server: Moving, data: Path, partitions: int, kills: in
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kills", [0, pytest.param(20, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("kills", [0, 20])
 async def test_moves_under_load_lose_and_double_nothing(kills: int, tmp_path: Path) -> None:
     """Callers wait or repeat, totals and limits are exact, and every event keeps its place."""
     server, rng, enough = Moving(tmp_path), random.Random(kills), asyncio.Event()

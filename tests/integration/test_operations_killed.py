@@ -78,7 +78,7 @@ async def keep_restarting(gateway) -> None:
     ("kind", "steps"),
     [
         (jobs.Replacing, "correction_apply correction_revert load_apply load_revert"),
-        pytest.param(jobs.Loading, "load_apply", marks=pytest.mark.ci),
+        (jobs.Loading, "load_apply"),
         (jobs.Voiding, "event_void correction_apply"),
         (jobs.Backfilling, "load_create events load_apply"),
         (jobs.Joining, "account_join account_separate events join_settle"),

@@ -109,6 +109,7 @@ def early_changes(folder):
     return list(git_log.read(folder))
 
 
+@pytest.mark.long
 async def test_the_screens_of_the_demo_look_right(world, tmp_path):
     """Its accounts are addresses of mail, and its dimensions are folders."""
     node, client, page = world
@@ -142,6 +143,7 @@ async def test_the_check_finds_flaws():
             assert words in found
 
 
+@pytest.mark.long
 async def test_the_screenshots_of_the_readme_can_be_taken(tmp_path):
     await screenshots.take(tmp_path)
     assert {path.name for path in tmp_path.glob("*.png")} == {

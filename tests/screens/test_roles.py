@@ -63,7 +63,7 @@ async def without(page, words):
     return text
 
 
-@pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.parametrize("has_key", [pytest.param(False, marks=pytest.mark.long), True])
 async def test_an_empty_server_says_how_to_send_the_first_event(world, has_key):
     """Each of the lines runs as it is shown, and the event appears without a click."""
     client, page, base = world

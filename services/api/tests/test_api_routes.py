@@ -40,6 +40,7 @@ def total(api, account, metric="gb", **params):
     return found["total"]
 
 
+@pytest.mark.ci
 def test_events_are_stored_and_totals_read_in_units(api, gigabytes):
     """A JSON number, text and rounded floats count by name; groups, series and rankings agree with the total."""
     for body in (
@@ -390,6 +391,7 @@ def test_pipelined_requests_are_answered_in_order(api, gigabytes):
     assert found.index(b" 200 ") < found.index(b" 404 ")
 
 
+@pytest.mark.ci
 def test_idle_connections_take_nobody_s_place(api, gigabytes):
     """A thousand connections that say nothing, or half a request, leave the others served."""
     host, port = api.address.rsplit(":", 1)

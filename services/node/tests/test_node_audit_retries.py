@@ -115,6 +115,7 @@ def leader_changes(client, code):
 
 
 @pytest.mark.usefixtures("forgetful")
+@pytest.mark.ci
 def test_a_change_whose_answer_is_lost_has_one_entry_and_a_repeat_has_none(client, code, monkeypatch):
     changes = leader_changes(client, code)
     for change in changes.values():

@@ -211,6 +211,7 @@ def test_a_corrected_dimension_is_adjusted_by_group(client, name, tally):
     ]
 
 
+@pytest.mark.ci
 def test_a_revert_undoes_the_adjustments_and_the_credits(client, name):
     """Credits that come back aren't credited as overage as well."""
     sell(client, name)
@@ -230,6 +231,7 @@ def test_a_revert_undoes_the_adjustments_and_the_credits(client, name):
     assert client.entitlement(name, name).left == 0
 
 
+@pytest.mark.ci
 def test_a_correction_of_a_sealed_month_credits_its_overage(client, name, tally):
     sell(client, name, name, amount=1_000)
     client.ingest([Event(name, name, 600, at(-3, 5), id=tag) for tag in "ab"])
@@ -396,6 +398,7 @@ def test_corrections_reach_a_backfill_that_has_an_erased_account(client, name, t
     assert exported(tally, OLD, "-m", copy) == [(name, "570"), (other, "9")]
 
 
+@pytest.mark.ci
 def test_a_revert_reaches_a_backfill_that_came_after_the_correction(client, name, tally):
     create(client, name)
     client.ingest(Event(name, name, 9, at(-3, 3)))

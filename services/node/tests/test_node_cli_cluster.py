@@ -335,6 +335,7 @@ def test_status_names_stores_that_are_down_at_their_partitions(tally, gateway):
     assert "2 of 3 replicas; down: d" in tally("cluster", "status").stdout
 
 
+@pytest.mark.ci
 def test_a_timeout_reports_the_gateways_last_error(tally, gateway, monkeypatch):
     """The gateway answers with an error and is silent from then on."""
     answers = iter([UnavailableError("the coordinator can't be reached")])

@@ -36,6 +36,7 @@ def doubles(text):
     return json.loads(text, parse_int=float)
 
 
+@pytest.mark.ci
 def test_events_with_json_has_no_default_limit(tally):
     """The table ends after 100 events, and says so."""
     result = tally("events", 1, "--json")

@@ -15,6 +15,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_store.archive import retention
 
 
+@pytest.mark.ci
 async def test_a_corrected_statement_is_proved_by_the_archive_and_a_list_of_events(tmp_path):
     data, listed = tmp_path / "data", tmp_path / "events.jsonl"
     settings = Settings(port=0, data_dir=str(data), archive_events=1, archive_interval_seconds=0.05)

@@ -13,6 +13,7 @@ def total(tally, metric):
     return [row.split(",")[5] for row in tally("export", "2026-11", "-m", metric).stdout.splitlines()[1:]]
 
 
+@pytest.mark.ci
 def test_the_next_file_may_have_finer_values(tally, tmp_path):
     """Hours have fractions, also where the first file has none. Calls have none."""
     path = tmp_path / "usage.csv"

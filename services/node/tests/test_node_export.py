@@ -44,6 +44,7 @@ def rows_of(text):
     )
 
 
+@pytest.mark.ci
 def test_each_account_and_metric_is_an_invoice_line(tally):
     """The totals are those of the month in the metric's zone. A spreadsheet runs no account's name."""
     rows = rows_of(tally("export", "2026-11").stdout)

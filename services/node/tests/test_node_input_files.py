@@ -47,6 +47,7 @@ def test_readers_of_a_redirected_file_have_positions_of_their_own(tmp_path, monk
         assert not file.may_be_cut()
 
 
+@pytest.mark.ci
 def test_a_pipe_gives_out_the_rows_that_are_there():
     """It doesn't wait for more, and its last line may be cut off."""
     inner, outer = os.pipe()

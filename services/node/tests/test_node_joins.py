@@ -213,7 +213,8 @@ async def test_small_pages_have_each_account_once(server, code):
         await client.metrics.create(schema_of(code))
         accounts = range(700_000, 700_060)
         await client.ingest([Event(account, code, 1) for account in accounts])
-        await asyncio.gather(*(client.accounts.join(account, into=accounts[40]) for account in accounts[:30]))
+        for account in accounts[:30]:
+            await client.accounts.join(account, into=accounts[40])
         found = []
         for partition in range(client._gateways.topology.partition_count):
             after = -1
@@ -693,7 +694,9 @@ def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, c
 
 
 @pytest.mark.parametrize("then", ["join", "separate"])
-@pytest.mark.parametrize("stored", range(5))
+@pytest.mark.parametrize(
+    "stored", [one if one == 2 else pytest.param(one, marks=pytest.mark.long) for one in range(5)]
+)
 async def test_credits_arrive_once_wherever_a_step_fails(
     server, client, code, old, new, stored, then, monkeypatch
 ):

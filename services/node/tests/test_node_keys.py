@@ -162,6 +162,7 @@ async def test_a_bound_key_covers_its_accounts_and_metrics_only(node):
         assert (await client.query("acme", "secrets", current_month())).total == 1
 
 
+@pytest.mark.ci
 async def test_a_key_bound_to_metrics_counts_no_events_of_others(node):
     """A metric of its own would show them."""
     secret = await made(node, "manage", metric_codes="mine")

@@ -59,6 +59,7 @@ async def test_whoever_manages_corrects_events(node):
     assert await total(node, "acme") == 45
 
 
+@pytest.mark.ci
 async def test_an_account_sees_its_own_voided_events(node):
     """With a key that is bound to it, and no others'."""
     async with AsyncClient(node.address, key=ADMIN) as client:
@@ -99,6 +100,7 @@ async def test_the_command_corrects_with_the_right_to_manage(node):
         assert len(found.output.splitlines()) == 4
 
 
+@pytest.mark.ci
 async def test_named_corrections_need_the_right_to_manage(node):
     """A bound key reads the corrections of its account alone, and no key without `manage` changes a total."""
     async with AsyncClient(node.address, key=await made(node, "manage")) as manager:

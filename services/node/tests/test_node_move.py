@@ -478,8 +478,8 @@ async def test_an_erasure_after_a_move_leaves_nothing_with_other_successors(tmp_
     assert not found_in(site.data, b"secret-name")
 
 
-@pytest.mark.parametrize("settings", [{}, {"memory_bytes": 1}])
-@pytest.mark.parametrize("is_meanwhile", [False, True])
+@pytest.mark.parametrize("settings", [pytest.param({}, marks=pytest.mark.long), {"memory_bytes": 1}])
+@pytest.mark.parametrize("is_meanwhile", [pytest.param(False, marks=pytest.mark.long), True])
 async def test_a_shared_value_goes_with_its_last_account_in_another_successor(
     settings: dict, is_meanwhile: bool, tmp_path: Path, monkeypatch
 ) -> None:

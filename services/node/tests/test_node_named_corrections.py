@@ -78,6 +78,7 @@ def seal(client, code):
     client.metrics.update(msgspec.structs.replace(client.metrics.get(code), grace_seconds=0))
 
 
+@pytest.mark.ci
 def test_repeats_are_found_voided_and_put_back(client, make, month):
     """The preview changes nothing, and the correction covers no event that came after the preview."""
     code, at = make(), month.start_ns
@@ -269,6 +270,7 @@ def test_amendments_of_amendments_are_reverted_in_any_order(client, make, month,
     )
 
 
+@pytest.mark.ci
 def test_loads_are_corrected_and_replace_a_window(client, make, month):
     code, at = make(), month.start_ns
     client.ingest([Event("acme", code, 1, at)])
@@ -288,6 +290,7 @@ def test_loads_are_corrected_and_replace_a_window(client, make, month):
         client.corrections.preview(code, month, load="misspelt")
 
 
+@pytest.mark.ci
 def test_allowances_follow_and_no_alert_is_repeated(client, make):
     code = make(thresholds=[AlertThreshold(code="ten", value=10)], period_type=PeriodType.LIFETIME)
     client.features.create(
@@ -348,6 +351,7 @@ def seal_in_between(server, monkeypatch):
 
 
 @pytest.mark.usefixtures("seal_in_between")
+@pytest.mark.ci
 def test_an_adjustment_stands_for_amended_events_that_a_seal_has_refused(client, make, month):
     """Later corrections and reverts go on from the amended values, and the account ends as if the seal had come first."""
     code = make()
@@ -460,6 +464,7 @@ def test_a_revert_means_one_correction(client, make, month):
         client.corrections.revert(code, "all", account=first)
 
 
+@pytest.mark.ci
 def test_a_sealed_peak_is_adjusted(client, make, month):
     code = make(AggType.MAX)
     client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (7, 80, 900)])
@@ -550,6 +555,7 @@ def test_the_command_previews_corrects_and_reverts(client, make, month, tally):
     assert total(client, code) == 20
 
 
+@pytest.mark.ci
 def test_corrections_over_http(api):
     metric = {"code": "gb", "aggregation": "sum", "decimals": 2, "period": "calendar"}
     api("POST", "/v1/metrics", metric)

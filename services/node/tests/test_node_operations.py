@@ -99,6 +99,7 @@ def bearer(key):
     return {"Authorization": f"Bearer {key.secret}"}
 
 
+@pytest.mark.ci
 def test_a_timeout_ends_only_the_waiting(client, code, held, api):
     """Meanwhile the correction is incomplete, and no export has the total of 0."""
     with pytest.raises(UnavailableError, match="continues in the background: the leader is away") as caught:
@@ -147,6 +148,7 @@ def test_changes_that_are_no_operations_disturb_no_reader(node, client, code, mo
     assert check(since=revision) > revision
 
 
+@pytest.mark.ci
 def test_the_command_says_what_it_waits_for(client, code, held, tally):
     words = (
         "void",

@@ -105,6 +105,7 @@ def test_an_amount_ends_with_the_own_month(client, name):
     assert [one.value.total for one in client.list_totals(name, (at(-2), at(-2, 2)))] == [10]
 
 
+@pytest.mark.ci
 def test_the_own_month_of_a_set_needs_no_raw_events(client, name):
     create(client, name, AggType.COUNT_UNIQUE, unique_type=UniqueType.STRING)
     client.accounts.set_billing(name, day=17, time_zone=AUCKLAND, since=f"{name_of(-3)}-17")

@@ -234,6 +234,7 @@ async def test_an_explanation_has_refusals_only_for_keys_that_cover_the_feature(
 # ---------------------------------------------------------------- alerts
 
 
+@pytest.mark.ci
 async def test_credits_that_expire_raise_an_alert_on_every_way(client, code, server, api, tally):
     sell(client, code, alert_below=[5])
     async with AsyncClient([server]) as other, other.alerts.subscribe(account_ids=[code]) as alerts:

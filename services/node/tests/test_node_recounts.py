@@ -108,6 +108,7 @@ def test_a_grant_is_refused_where_its_recount_would_need_dropped_events(client, 
     assert month(client, code, -3) == (15, 5)
 
 
+@pytest.mark.ci
 def test_corrections_keep_the_rates_of_their_events(client, code):
     def feature(large):
         return Feature(code, [Draw(code, by="model", rates={"small": 1, "large": large}, otherwise=5)])
@@ -128,6 +129,7 @@ def test_corrections_keep_the_rates_of_their_events(client, code):
         assert client.entitlement("acme", code).left == 10_000 - 3_600
 
 
+@pytest.mark.ci
 def test_a_load_in_place_of_events_has_its_own_overage(client, code):
     client.features.create(Feature(code, [Draw(code)]))
     client.grant("acme", code, 1_000, every="month", limit="soft", starts_at=at(-1))
@@ -142,6 +144,7 @@ def test_a_load_in_place_of_events_has_its_own_overage(client, code):
     assert month(client, code, -1) == (1_000, 600)
 
 
+@pytest.mark.ci
 def test_a_revert_brings_back_overage_from_before_a_larger_plan(client, code):
     client.features.create(Feature(code, [Draw(code)]))
     client.grant("acme", code, 50_000, every="month", limit="soft", id="sub")

@@ -76,6 +76,7 @@ async def test_a_secret_may_have_several_lines(tmp_path):
         assert node.identity.shown == f"{OLD}\n{NEW}"
 
 
+@pytest.mark.ci
 async def test_an_administrators_key_is_replaced(tmp_path, renew):
     """The old one ends with its line, and the last key that may create others is only then kept."""
     write(tmp_path / "admin", OLD)

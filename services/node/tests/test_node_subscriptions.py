@@ -117,6 +117,7 @@ def test_a_yearly_or_one_time_allowance_is_not_refilled(client, acme, left, ever
     assert (left(), client.entitlement(acme, "api").resets_at) == (100, every and month(-10, 9))
 
 
+@pytest.mark.ci
 def test_a_scheduled_change_keeps_the_months_usage(client, acme, left):
     client.subscribe(acme, "starter")
     assert client.take(acme, "calls", 9_000)

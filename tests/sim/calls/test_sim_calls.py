@@ -16,9 +16,9 @@ from .simulation import PROFILE
 @pytest.mark.parametrize(
     "seeds",
     [
-        *batches(range(6)),
-        *batches(range(6, 20), pytest.mark.ci),
-        *batches(range(20, 60), pytest.mark.long),
+        *batches(range(2)),
+        *batches(range(2, 8), pytest.mark.ci),
+        *batches(range(8, 60), pytest.mark.long),
         *batches(range(1_000, 3_000), pytest.mark.long, size=100),
     ],
 )
@@ -28,7 +28,7 @@ def test_sim_calls(seeds: range) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [*batches(range(4), pytest.mark.ci), *batches(range(4, 20), pytest.mark.long)]
+    "seeds", [*batches(range(1), pytest.mark.ci), *batches(range(1, 20), pytest.mark.long)]
 )
 def test_sim_calls_are_reproducible(seeds: range) -> None:
     check_reproducible(PROFILE, seeds)

@@ -13,9 +13,9 @@ from .simulation import PROFILE
 @pytest.mark.parametrize(
     "seeds",
     [
-        *batches(range(2)),
-        *batches(range(2, 6), pytest.mark.ci),
-        *batches(range(6, 12), pytest.mark.long),
+        *batches(range(1)),
+        *batches(range(1, 3), pytest.mark.ci),
+        *batches(range(3, 12), pytest.mark.long),
         *batches(range(1_000, 1_120), pytest.mark.long, size=30),
     ],
 )

@@ -15,9 +15,9 @@ from .simulation import PROFILE, Options
 @pytest.mark.parametrize(
     "seeds",
     [
-        *batches(range(5)),
-        *batches(range(5, 20), pytest.mark.ci),
-        *batches(range(20, 100), pytest.mark.long),
+        *batches(range(2)),
+        *batches(range(2, 8), pytest.mark.ci),
+        *batches(range(8, 100), pytest.mark.long),
         *batches(range(500, 600), pytest.mark.long),
         *batches(range(1_000, 2_000), pytest.mark.long),
     ],
