@@ -4,6 +4,7 @@ import contextlib
 import datetime as dt
 import time
 
+import msgspec
 import pytest
 from aiohttp import web
 
@@ -11,7 +12,7 @@ from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, Met
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.stand_in.account import StripeAccount
-from tallymark_node.stand_in.server import KEY, StandIn
+from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 
 pytestmark = pytest.mark.long
 
@@ -23,7 +24,7 @@ def moment(text):
 
 
 class Shop:
-    """A server on a test clock that doesn't follow Stripe. Each account may use 100 calls for free, and pays for more."""
+    """A server on a test clock that at first doesn't follow Stripe. Each account may use 100 calls for free, and pays for more."""
 
     def __init__(self, folder, stand_in):
         self.stand_in, self.stripe = stand_in, stand_in.account
@@ -36,9 +37,9 @@ class Shop:
             webhook_allow_private=True,
         )
 
-    async def restart(self):
+    async def restart(self, **settings):
         await self.running.aclose()
-        node = await self.running.enter_async_context(dev.running(self._settings))
+        node = await self.running.enter_async_context(dev.running(msgspec.structs.replace(self._settings, **settings)))
         self.client = await self.running.enter_async_context(AsyncClient(node.address))
         self.stand_in.webhook_url = f"http://{node.api_address}/v1/stripe/webhook"
 
@@ -318,3 +319,22 @@ async def test_the_list_of_an_erased_account_keeps_its_amount(shop):
     sender = await shop.sender()
     assert (sender.uninvoiced.amount, sender.last_error) == (20, "")
     assert "acme" not in repr(sender)
+
+
+async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(shop):
+    """The last hours of a period draw on its own allowance. An upgrade whose webhook is lost ends the overage at Stripe's second."""
+    await shop.restart(stripe_url=shop.stand_in.url, stripe_key=KEY, stripe_webhook_secret=WEBHOOK_SECRET)
+    for code, amount in (("base", 1_000), ("large", 9_000)):
+        await shop.client.plans.create(Plan(code, {"api": Allowance(amount, limit="soft")}, stripe_prices=[code]))
+    subscription = shop.stripe.subscribe(shop.stripe.customer("cus_acme"), {"base": 1, "calls": 1}, reference="acme")
+    await shop.stand_in.deliver_all()
+    for when, amount in (("01-20T12:00", 1_000), ("02-05T10:00", 60), ("02-20T12:00", 1_002)):
+        await shop.at(when)
+        await shop.use(amount)
+    await shop.at("02-21T12:58")
+    shop.stripe.update(subscription, {"large": 1, "calls": 1})
+    await shop.at("02-21T12:59")
+    await shop.use(500)
+    await shop.at("02-21T14:00")
+    await shop.at("03-06T00:00")
+    assert (shop.invoiced(), await shop.listed()) == ([60, 2], {})
