@@ -39,7 +39,9 @@ class Shop:
 
     async def restart(self, **settings):
         await self.running.aclose()
-        node = await self.running.enter_async_context(dev.running(msgspec.structs.replace(self._settings, **settings)))
+        node = await self.running.enter_async_context(
+            dev.running(msgspec.structs.replace(self._settings, **settings))
+        )
         self.client = await self.running.enter_async_context(AsyncClient(node.address))
         self.stand_in.webhook_url = f"http://{node.api_address}/v1/stripe/webhook"
 
@@ -269,7 +271,7 @@ async def open_overage(shop):
 async def test_excess_that_becomes_payable_in_a_closed_bill_is_billed_once(shop, day, sent):
     """The sender reports the hours that aren't too old, and the next bill has the rest."""
     await close_january(shop)
-    await shop.client.grant("acme", "api", 0, id="divides the month", starts_at=moment("01-20T00:00"))
+    await shop.client.grant("acme", "api", 0, id="divides the month", starts_at=moment("01-10T00:00"))
     await shop.at(f"{day}T00:00")
     await shop.client.subscribe("acme", "metered", when=moment("01-06T00:00"))
     assert await open_overage(shop) == 180 - sent
@@ -325,8 +327,12 @@ async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(sho
     """The last hours of a period draw on its own allowance. An upgrade whose webhook is lost ends the overage at Stripe's second."""
     await shop.restart(stripe_url=shop.stand_in.url, stripe_key=KEY, stripe_webhook_secret=WEBHOOK_SECRET)
     for code, amount in (("base", 1_000), ("large", 9_000)):
-        await shop.client.plans.create(Plan(code, {"api": Allowance(amount, limit="soft")}, stripe_prices=[code]))
-    subscription = shop.stripe.subscribe(shop.stripe.customer("cus_acme"), {"base": 1, "calls": 1}, reference="acme")
+        await shop.client.plans.create(
+            Plan(code, {"api": Allowance(amount, limit="soft")}, stripe_prices=[code])
+        )
+    subscription = shop.stripe.subscribe(
+        shop.stripe.customer("cus_acme"), {"base": 1, "calls": 1}, reference="acme"
+    )
     await shop.stand_in.deliver_all()
     for when, amount in (("01-20T12:00", 1_000), ("02-05T10:00", 60), ("02-20T12:00", 1_002)):
         await shop.at(when)
@@ -338,3 +344,32 @@ async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(sho
     await shop.at("02-21T14:00")
     await shop.at("03-06T00:00")
     assert (shop.invoiced(), await shop.listed()) == ([60, 2], {})
+
+
+@pytest.mark.parametrize("is_cut", [True, False])
+async def test_a_change_in_a_bills_first_hour_stays_open_once_that_hour_is_too_old(shop, is_cut):
+    """The month starts inside the hour. If that was set later, the hour was reported whole."""
+
+    async def subscribe():
+        start = moment("01-06T08:08:34")
+        await shop.client.subscribe("acme", "flat", anchor=start, when=start)
+
+    await shop.client.plans.create(Plan("flat", {"api": Allowance(1_000)}))
+    await shop.client.senders.set_customers({"acme": shop.stripe.customer("cus_acme")})
+    shop.stripe.meters.create("calls")
+    await shop.send("calls", "calls")
+    await shop.at("01-06T08:30")
+    if is_cut:
+        await subscribe()
+    await shop.use(5, when="01-06T08:01")
+    await shop.client.ingest(Event("acme", "calls", 40, id="wrong"))
+    await shop.at("01-07T00:00")
+    if not is_cut:
+        await subscribe()
+    await shop.at("02-20T00:00")
+    await shop.client.close_bills((await shop.client.bill("acme", "last")).month)
+    await shop.client.void("acme", "calls", id="wrong")
+    await shop.use(2, when="02-01T00:00")
+    await shop.at("02-20T01:00")
+    lines = [one for one in (await shop.client.bill("acme")).adjustments if not one.feature]
+    assert (sum(one.total for one in lines), reported(shop, "calls")) == (-40, 47)

@@ -12,8 +12,11 @@ from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 
+REPORT_END: Final = (
+    "end"  # the property of a report log's events with the end of the reported time, in seconds
+)
 # The properties of a report log's events that say nothing about a customer.
-IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time", "payer", "reason"})
+IMPERSONAL_KEYS: Final = frozenset({"step", REPORT_END, "time", "payer", "reason"})
 SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes
 KINDS: Final[tuple[SenderKind, ...]] = get_args(SenderKind)
 ReportTime = Literal["end", "start"]  # which second of an hour reports about it carry

@@ -24,7 +24,7 @@ import enum
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from tallymark_protocol.definitions.senders import ledger_code
+from tallymark_protocol.definitions.senders import REPORT_END, ledger_code
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.limits import VALUE_MAX
 from tallymark_protocol.model import AggType, DeliveryMode, DimensionFilter, Event, MetricSchema, PeriodType
@@ -32,7 +32,6 @@ from tallymark_protocol.periods.instants import SECOND_NS, Period
 
 STEP: Final = "step"  # the report log's dimension
 # Further properties.
-END: Final = "end"  # of an hour, in seconds
 TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last second of the hour
 # A step `sent` has `TIME` if an earlier run's attempt has arrived: it is that of the plan.
 CUSTOMER: Final = "customer"  # whom the report named; in a rejection: whom Stripe doesn't know
@@ -178,7 +177,7 @@ def event_of(
     assert (step is Step.REJECTED) == (refusal is not None), (
         "a rejection has a refusal, and nothing else has one"
     )
-    properties = {STEP: str(step), END: str(plan.hour.end_ns // SECOND_NS)}
+    properties = {STEP: str(step), REPORT_END: str(plan.hour.end_ns // SECOND_NS)}
     suffix = ""
     if refusal is not None:
         suffix = "/rejected"
@@ -213,7 +212,7 @@ def plan_of(event_id: object, event: Event, stored_ns: int) -> PlannedReport | N
     if event.properties.get(STEP) != Step.PLANNED or not isinstance(event_id, str):
         return None
     hour, _, number = event_id.partition("/")
-    end = event.properties.get(END, "")
+    end = event.properties.get(REPORT_END, "")
     if not (hour.isdecimal() and number.isdecimal() and end.isdecimal()):
         return None  # somebody else wrote it
     assert isinstance(event.account_id, int), "stored events have numbers"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -11,13 +11,14 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.definitions.senders import ledger_code, oldest_reportable, withheld_metric
+from tallymark_protocol.definitions.senders import REPORT_END, ledger_code, oldest_reportable, withheld_metric
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentLine,
     BillInfo,
     Consistency,
+    EventRecord,
     EventsResult,
     Mark,
     MarksGet,
@@ -29,6 +30,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.periods.boundaries import hour_of
+from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.differences import difference_of, is_due
@@ -189,23 +191,40 @@ class SentParts:
         return None
 
     async def _unreported(self, sender: Sender, line: AdjustmentLine, end_ns: int) -> int:
-        """Return by how much the usage in a line's whole hours before an instant exceeds what was reported of them."""
-        zone, aggregation = sender.metric.zone, sender.metric.schema.aggregation
-        unit = 10**aggregation.more_decimals
+        """Return by how much the usage in a line's hours before an instant exceeds what was reported of them."""
+        zone, unit = sender.metric.zone, 10**sender.metric.schema.aggregation.more_decimals
         found = 0
         for one, (start_ns, until_ns) in self._pieces(line, (line.change.start_ns, end_ns)):
             hours = hour_of(max(start_ns - 1, 0), zone).end_ns, hour_of(until_ns, zone).start_ns
+            if start_ns < hours[0] <= hours[1]:
+                with contextlib.suppress(InvalidRequestError):  # the account is erased
+                    since_ns, reported = await self._reported_from(sender, one, start_ns)
+                    found += await self._used(sender, one, (since_ns, hours[0])) - reported * unit
             if hours[0] < hours[1]:
-                reported, used = [
-                    await self._read(code, one, hours)
-                    for code in (ledger_code(sender.id), sender.record.metric_code)
-                ]
-                found += sum(row.stats.total(aggregation) or 0 for row in used.rows)
-                found -= sum(int128.from_bytes(row.stats.sum) for row in reported.rows) * unit
-                if code := withheld_metric(sender.record.metric_code):
-                    withheld = await self._read(code, one, hours)
-                    found -= sum(int128.from_bytes(row.stats.sum) for row in withheld.rows)
+                found += await self._used(sender, one, hours)
+                found -= await self._sum(ledger_code(sender.id), one, hours) * unit
         return int(abs(found) // unit * unit) * (1 if found > 0 else -1)  # reports are whole numbers
+
+    async def _used(self, sender: Sender, account: int, span: tuple[int, int]) -> int:
+        """Return the usage of a span that a sender has to report."""
+        used = await self._read(sender.record.metric_code, account, span)
+        total = sum(row.stats.total(sender.metric.schema.aggregation) or 0 for row in used.rows)
+        code = withheld_metric(sender.record.metric_code)
+        return total - (await self._sum(code, account, span) if code else 0)
+
+    async def _reported_from(self, sender: Sender, account: int, start_ns: int) -> tuple[int, int]:
+        """Return the sum of the reports that cover the rest of an hour, and before it the instant from which they cover it.
+
+        A sender cuts an hour where a month starts. An hour stays whole if it was reported before the billing day was set.
+        """
+        hour = hour_of(start_ns, sender.metric.zone)
+        head = hour.start_ns, start_ns
+        steps = [one async for one in self._events(ledger_code(sender.id), account, head)]
+        later = [one for one in steps if int(one.properties.get(REPORT_END, 0)) * SECOND_NS > start_ns]
+        first_ns = min((one.append_time_ns for one in steps), default=0)
+        earlier = [one async for one in self._events(sender.record.metric_code, account, head)]
+        is_whole = later == steps and any(one.append_time_ns < first_ns for one in earlier)
+        return hour.start_ns if is_whole else start_ns, sum(int(one.value) for one in later)
 
     async def _stored_later(
         self,
@@ -219,24 +238,28 @@ class SentParts:
         found, has_values = 0, sender.metric.schema.aggregation.has_values
         subtracted = sender.voids or withheld_metric(sender.record.metric_code)
         for account, piece in self._pieces(line, span):
-            partition = partition_of(account, self._partition_count)
             for code, sign in ((sender.record.metric_code, 1), (subtracted, -1))[: 1 + bool(subtracted)]:
-                offset: int | None = 0
-                while offset is not None:
-                    asked = StoreEvents(
-                        partition, account, code, *piece, offset, limits.PAGE_EVENTS_MAX, corrected=True
+                async for event in self._events(code, account, piece):
+                    is_later = event.append_time_ns > closed_ns
+                    grown = (
+                        is_later
+                        if not event.correction
+                        else -(not is_later and event.correction in corrections)
                     )
-                    page = await self._asking.ask(partition, asked, EventsResult)
-                    for event in page.events:
-                        is_later = event.append_time_ns > closed_ns
-                        grown = (
-                            is_later
-                            if not event.correction
-                            else -(not is_later and event.correction in corrections)
-                        )
-                        found += sign * grown * (int(event.value) if has_values else 1)
-                    offset = page.next_offset
+                    found += sign * grown * (int(event.value) if has_values else 1)
         return found
+
+    async def _events(self, code: str, account: int, span: tuple[int, int]) -> AsyncIterator[EventRecord]:
+        partition = partition_of(account, self._partition_count)
+        offset: int | None = 0
+        while offset is not None:
+            asked = StoreEvents(
+                partition, account, code, *span, offset, limits.PAGE_EVENTS_MAX, corrected=True
+            )
+            page = await self._asking.ask(partition, asked, EventsResult)
+            for event in page.events:
+                yield event
+            offset = page.next_offset
 
     def _pieces(self, line: AdjustmentLine, span: tuple[int, int]) -> list[tuple[int, tuple[int, int]]]:
         """Return the accounts whose events a line has within a span, each with a range."""
@@ -252,3 +275,6 @@ class SentParts:
         partition = partition_of(account, self._partition_count)
         asked = StoreTotals(partition, code, account, [span], consistency=Consistency.QUORUM)
         return await self._asking.ask(partition, asked, TotalsResult)
+
+    async def _sum(self, code: str, account: int, span: tuple[int, int]) -> int:
+        return sum(int128.from_bytes(row.stats.sum) for row in (await self._read(code, account, span)).rows)

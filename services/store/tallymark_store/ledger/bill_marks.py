@@ -34,6 +34,8 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             changed_ns = min(
                 (time_ns for time_ns, _ in (*recount.postings, *recount.withheld)), default=TIME_END_NS
             )
+            if not recount.is_final and fold.rules.version >= TERMS:  # its postings wait for the measurement
+                changed_ns = max(months[0].start_ns, 0)
             mark = Mark(max(months[0].start_ns, 0), changed_ns, is_sealed)
             marks.mark(recount.account, mark, offset, is_effect=True)
         if marks.until_ns and fold.rules.version >= TERMS:

@@ -240,7 +240,8 @@ class _Replayer:
             ):
                 end_ns, last_ns = min(row.end_ns, interval.end_ns), min(row.last_ns, interval.end_ns - 1)
                 _merge(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
-        if len(self._unmeasured) > unmeasured_count:  # a sender would report the provisional overage
+        # A sender would report provisional overage. Stores of earlier rules expect its postings.
+        if len(self._unmeasured) > unmeasured_count and self._ledger.terms_ns < TIME_END_NS:
             self._result += with_posted(kept, rows)
             return
         self._postings.replace(rows, interval, over=over, withheld=withheld)
