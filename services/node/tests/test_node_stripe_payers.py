@@ -52,6 +52,19 @@ async def test_a_loaded_mapping_wins_over_references(site):
     assert len(await site.client.senders.customers()) == 1
 
 
+async def test_a_loaded_customer_keeps_its_account_after_the_mapping_has_moved(site):
+    payer = site.stripe.customer()
+    await site.client.senders.set_customers({"acme": payer})
+    site.stripe.cancel(await site.subscribe({"price_small": 1}, "cart 1", payer))
+    await site.move("03-12")
+    other = await site.subscribe({"price_small": 1})
+    assert await site.customer() == other["customer"]
+    await site.move("03-14")
+    site.stripe.buy(payer, {"price_pack": 1})
+    await site.subscribe({"price_large": 1}, "cart 2", payer)
+    assert (await site.left(), await site.customer()) == (8_030, payer)
+
+
 async def test_a_changed_mapping_moves_the_subscription(site):
     made = await site.subscribe({"price_small": 1}, "cart 1")
     await site.client.senders.set_customers({"cart 1": "", "acme": made["customer"]})

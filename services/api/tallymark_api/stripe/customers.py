@@ -102,7 +102,7 @@ class Customers:
         self, customer: str, listed: Mapping[str, Sequence[Subscription]]
     ) -> list[Mismatch] | None:
         """Return a customer's mismatches according to a list; None if it has to be fetched."""
-        accounts, linked = await self._accounts_of(customer), self._links.subscriptions_of(customer)
+        accounts, linked = await self._links.all_accounts_of(customer), self._links.subscriptions_of(customer)
         unlinked = [one for one in listed[customer] if one.id not in linked and self._gives_plan(one)]
         if unlinked and (len(accounts) != 1 or any(one.created >= self._feed.upgraded_s for one in unlinked)):
             return None
@@ -120,7 +120,7 @@ class Customers:
 
     async def _compare(self, customer: str, *, may_fetch_again: bool) -> list[Mismatch]:
         history, found = await self._fetch(customer)
-        accounts, waits = await self._accounts_of(customer), bool(found)
+        accounts, waits = await self._links.all_accounts_of(customer), bool(found)
         if not accounts:
             found += self._target(history.subscriptions).mismatches
         for account in accounts:
@@ -198,9 +198,6 @@ class Customers:
         return [replace(one, account_id=account) for one in found]
 
     # ------------------------------------------------------------ whose subscriptions
-
-    async def _accounts_of(self, customer: str) -> list[int]:
-        return sorted({*self._links.accounts_of(customer), *await self._directory.accounts_of(customer)})
 
     def _payers_of(self, account: int, customer: str) -> list[str]:
         return [one.customer for one in self._links.of(account)] or [customer]

@@ -76,6 +76,10 @@ class Links:
         links = self.accounts_of(customer)
         return {name: account for account, link in links.items() for name in link.subscriptions}
 
+    async def all_accounts_of(self, customer: str) -> list[int]:
+        """Return the accounts that a customer is linked or mapped to."""
+        return sorted({*self.accounts_of(customer), *await self._directory.accounts_of(customer)})
+
     def others_of(self, customer: str) -> list[str]:
         """Return the other customers of a customer's accounts."""
         found = {one.customer for account in self.accounts_of(customer) for one in self.of(account)}
@@ -115,7 +119,7 @@ class Links:
     async def buyer(self, checkout: Checkout) -> int:
         """Return the account that gets a checkout's credits. Raises MismatchError."""
         directory, customer, reference = self._directory, checkout.customer, checkout.client_reference_id
-        mapped = [] if customer is None else await directory.accounts_of(customer)
+        mapped = [] if customer is None else await self.all_accounts_of(customer)
         if reference and (not mapped or await directory.number_of(reference) in mapped):
             return await directory.account_named(reference)
         if reference and customer:
@@ -138,7 +142,7 @@ class Links:
         checkouts, mismatches = await self._reader.checkouts({"customer": customer}), []
         async with self._directory.turn:
             await self._directory.refresh_customers()
-            mapped = await self._directory.accounts_of(customer)
+            mapped = await self.all_accounts_of(customer)
             trusts = await self._trusts_references(customer, mapped, checkouts)
             for subscription in new:
                 try:
@@ -201,7 +205,7 @@ class Links:
             if len(links) >= limits.STRIPE_PAYERS_MAX:
                 raise MismatchError(no_account(f"account {account} has {len(links)} customers already"))
             links = [*links, Link(customer, [], is_named)]
-        if not mapped and not by_name:
+        if not mapped and not by_name and links[0].customer == customer:
             # The link is stored first: after a crash, a mapping without one would count as loaded.
             mapped = customer
             await self._store(account, Payers(mapped, links))
