@@ -411,3 +411,21 @@ async def test_a_seat_of_one_product_moves_no_overage_to_another(tmp_path):
         await use(client, "acme", 50, "06-20")
         lines = (await client.bill("acme", "2040-06")).plans
         assert usage_by_plan(lines) == [("chat", 0, 0), ("mail", 10, 0), ("chat", 10, 30)]
+
+
+@pytest.mark.long
+async def test_plan_lines_from_before_the_billing_day_are_on_calendar_bills(tmp_path, tally):
+    async with shop_with_node(tmp_path) as (client, node):
+        await go_to(client, "07-03")
+        await client.close_bills("2040-06")
+        await client.accounts.set_billing("idle", day=3, time_zone="UTC")
+        for account in ("idle", "new"):
+            await subscribe(client, account, "team", "06-28", quantity=2)
+            assert (await client.bill(account, "2040-06")).plans == []
+            (added,) = await client.adjustments.list(PLANS, account=account)
+            assert seats(added.plans) == [("team", 2, "06-28", "07-01")]
+        found = await asyncio.to_thread(tally, "bills", "export", "2040-07", "--plans", address=node.address)
+        rows = [row for row in csv.DictReader(found.stdout.splitlines()) if row["account"] == "idle"]
+        assert [(row["quantity"], row["from"][5:10], row["to"][5:10]) for row in rows] == [
+            ("2", "07-01", "07-03")
+        ]
