@@ -78,9 +78,12 @@ def bill_at(months: AccountMonths, time_ns: int) -> BillPeriod:
 
 
 def _bill_period(months: AccountMonths, period: Period) -> BillPeriod:
-    is_own = months.billing_at(period.start_ns) is not None
+    billing = months.billing_at(period.start_ns)
+    is_own = billing is not None
     month = _last_month(months, period)
-    if is_own and period.start_ns > 0:  # names never fall, as in `AccountMonths.named`
+    if (
+        billing is not None and 0 < period.start_ns == billing.from_ns
+    ):  # names never fall, as in `AccountMonths.named`
         month = max(month, _last_month(months, months.month_at(period.start_ns - 1, _CALENDAR)))
     return BillPeriod(
         month, period.start_ns, period.end_ns, is_own, months.billing_at(period.end_ns) is not None

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import calendar
 import datetime as dt
+import functools
 import itertools
 from bisect import bisect_right
 from typing import Final
@@ -134,6 +135,7 @@ def _month_day(month_index: int, cycle_day: int) -> int:
     return _date_day(year, month, _cycle_start(year, month, cycle_day))
 
 
+@functools.lru_cache(maxsize=1_024)  # each account's billing months ask for the same few dates
 def date_in_month(months: int, day: int) -> dt.date:
     """Return a day of the month `year * 12 + month - 1`; in a shorter month, its last day."""
     year, month = divmod(months, 12)

@@ -425,7 +425,8 @@ class BillsPage:
         if read.view is View.CLOSING:
             return msgspec.structs.replace(stored, usage=[], features=[], plans=[])
         # A question for one of a metric's own periods has that line alone.
-        only = {slot.start_ns for slot in (*layout.usage, *layout.features)} if read.asked.by_line else None
+        is_partial = read.asked.by_line and not period.is_own  # all lines of a billing month have its range
+        only = {slot.start_ns for slot in (*layout.usage, *layout.features)} if is_partial else None
         usage = []
         for line in stored.usage:
             source = self._stored_sources[line.uid]
