@@ -43,6 +43,7 @@ type PlanLine struct {
 	Version   int
 	Period    Period
 	Quantity  int64
+	Term      Term
 	IsTrial   bool   `json:"is_trial"`
 	IsDefault bool   `json:"is_default"` // the account had no subscription, so the default plan held
 	Account   string // that had the plan: the bill's account, or a joined account

@@ -100,7 +100,7 @@ type SubscribeRequest struct {
 	TimeZone       string               `json:"time_zone,omitempty"`   // for an account without a billing day; empty: UTC
 	Source         string               `json:"source,omitempty"`      // a label for the system that manages the subscription
 	Anchor         time.Time            `json:"-"`                     // an instant at which a term begins; zero: unchanged, or the billing months
-	Term           Term                 `json:"term,omitempty"`        // empty: it stays if the plan does, or is the plan's
+	Term           Term                 `json:"term,omitempty"`        // empty: an earlier year stays, or the plan's holds
 	IdempotencyKey string               `json:"-"`                     // as in VoidRequest
 }
 

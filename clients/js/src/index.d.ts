@@ -571,6 +571,7 @@ export interface PlanLine {
   version: number;
   period: Period;
   quantity: number;
+  term: "month" | "year";
   isTrial: boolean;
   /** True if the account had no subscription. */
   isDefault: boolean;

@@ -15,7 +15,7 @@ from tallymark_protocol.definitions.features import grants_metric, overage_metri
 from tallymark_protocol.messages import AdjustmentLine, QueryBills
 from tallymark_protocol.metric_kinds import PLANS_CODE
 
-_OF_PLAN: Final = ("version", "is_trial", "is_default", "subscriber")
+_OF_PLAN: Final = ("version", "term", "is_trial", "is_default", "subscriber")
 _SEAT_COLUMNS: Final = ("account", "account_id", "plan", "from", "to", "quantity", *_OF_PLAN)
 _USAGE_COLUMNS: Final = (*FEATURE_COLUMNS, HARD_COLUMN, "plan", *_OF_PLAN)
 _Figures = tuple[int, int, int]  # included, over, and the overage under a hard limit
@@ -134,4 +134,10 @@ def _figures(line: FeatureLine) -> _Figures:
 
 
 def _cells(line: PlanLine) -> list[str]:
-    return [str(line.version), str(line.is_trial).lower(), str(line.is_default).lower(), line.account]
+    return [
+        str(line.version),
+        line.term,
+        str(line.is_trial).lower(),
+        str(line.is_default).lower(),
+        line.account,
+    ]

@@ -11,6 +11,7 @@ import tallymark
 from tallymark_documents import values
 from tallymark_documents.periods import interval
 from tallymark_documents.usage import Interval
+from tallymark_protocol.model import Term
 
 
 class PlanFeature(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,6 +31,7 @@ class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     period: Interval
     quantity: int
+    term: Annotated[Term, Meta(description="What one payment covers.")]
     is_trial: bool
     is_default: Annotated[
         bool, Meta(description="The account had no subscription, so the default plan held.")
@@ -45,6 +47,7 @@ def plan_line(line: tallymark.PlanLine) -> PlanLine:
         version=line.version,
         period=interval(line.period),
         quantity=line.quantity,
+        term=line.term,
         is_trial=line.is_trial,
         is_default=line.is_default,
         account=line.account,

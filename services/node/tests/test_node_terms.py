@@ -434,3 +434,21 @@ async def test_an_upgrade_keeps_the_running_month_and_brings_the_new_rules_after
             assert (await shop.take(account, "calls", 50)).over == 10
             await shop.use(account, 1, "04-20")
             assert await shop.billed(account, "04", "05") == (100, 11)
+
+
+async def test_bills_follow_the_first_payment_and_an_upgrade_keeps_a_prepaid_year(business):
+    plans = Plan("team", {"api": soft(100)}), Plan("large", {"api": soft(900)})
+    async with business("05-03 15:30", *plans) as shop:
+        await shop.subscribe("converts", "team", trial_days=14)
+        await shop.subscribe("on-the-first", "team", trial_days=14, billing_day=1)
+        await shop.subscribe("yearly", "team", term="year", anchor=at("05-03 15:30"))
+        await shop.move_to("05-12 16:46")
+        for account, end in (("converts", "06-12 16:45"), ("on-the-first", "06-01")):
+            await shop.subscribe(account, "team", anchor=at("05-12 16:45"))
+            assert (await shop.bill(account)).period.end == at(end)
+        assert (await shop.subscribe("yearly", "large")).term_ends_at == at("2032-05-03 15:30")
+        await shop.use("converts", 130)
+        await shop.subscribe("converts", "team", term="year")
+        await shop.use("converts", 5)
+        lines = [(one.term, one.features[0].over) for one in (await shop.bill("converts")).plans]
+        assert lines == [("month", 30), ("year", 5)]

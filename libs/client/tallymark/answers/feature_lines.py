@@ -9,6 +9,7 @@ import msgspec
 from tallymark.answers.feature_usage import FeatureUsage
 from tallymark.answers.results import wide
 from tallymark_protocol import messages
+from tallymark_protocol.model import Term
 from tallymark_protocol.periods.boundaries import Period
 
 
@@ -34,6 +35,7 @@ class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
     features: list[FeatureLine] = []
     account_id: int = 0  # the account that had the plan: the bill's account, or a joined account
     account: str = ""  # its name, or its number as text
+    term: Term = "month"  # what one payment covers
 
 
 def plan_line_of(
@@ -69,6 +71,7 @@ def plan_line_of(
         quantity=line.quantity,
         is_trial=line.is_trial,
         is_default=line.is_default,
+        term=line.term,
         features=features,
         account_id=number,
         account=name,

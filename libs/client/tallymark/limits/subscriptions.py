@@ -80,7 +80,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             source: a label for the system that manages the subscription. None keeps it if the plan stays.
             anchor: an instant at which a term begins, such as that of the payment. None keeps the subscription's anchor, or lets
                 its terms follow the account's billing months.
-            term: what one payment covers, "month" or "year". None keeps it if the plan stays, and is otherwise the plan's.
+            term: what one payment covers, "month" or "year". None keeps an earlier "year", and is otherwise the plan's.
             timeout: in seconds, including retries.
 
         Raises:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.model import Term
 
 
 class FeatureShare(Message, frozen=True):
@@ -43,3 +44,4 @@ class PlanLine(Message, frozen=True, gc=False):
     features: list[FeatureLine] | None = None
     account_id: int | None = None  # the joined account that had the plan; None: the bill's own account
     account: str = ""  # the joined account's name, if it has one
+    term: Term = "month"

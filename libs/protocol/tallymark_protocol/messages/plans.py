@@ -87,7 +87,7 @@ class Subscribe(Message, frozen=True, tag="subscribe"):
     billing_day: int | None = None  # where the call sets one; None: the day on which it takes effect
     order: CallOrder = CallOrder()
     anchor_ns: int | None = None  # None: it stays
-    term: Term | None = None  # None: the plan's, or the account's if the plan stays
+    term: Term | None = None  # None: an earlier "year" stays, and otherwise the plan's holds
 
 
 class SubscribeWithTerms(Subscribe, frozen=True, tag="subscribe_with_terms"):

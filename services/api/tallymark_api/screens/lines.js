@@ -42,7 +42,7 @@ export function linesOf(bill, zone, named) {
     ...line.accounts.map((one) => [`… from ${one.account}`, "", one.total, one.count])]);
   const features = bill.features.flatMap((line) => [line, ...line.accounts].map((one) => [
     one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), one.used, one.included, one.over]).concat(planRows(bill, line, zone(line))));
-  const plans = bill.plans.map((one) => [h("span", {}, one.plan, " ", one.is_trial && badge("trial", "warn"), one.is_default && badge("default", "plain"),
+  const plans = bill.plans.map((one) => [h("span", {}, one.plan, " ", one.term === "year" && badge("yearly", "plain"), one.is_trial && badge("trial", "warn"), one.is_default && badge("default", "plain"),
     one.account !== bill.account && ` from ${one.account}`), days(one.period, zone(one)), one.version, one.quantity]);
   const adjustments = bill.adjustments.flatMap((one) => adjustmentRows(one, zone));
   const width = named ? 4 : 3;

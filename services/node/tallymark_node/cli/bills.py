@@ -136,7 +136,9 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
         output.printable(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
     )
     for plan in found.plans:
-        notes = ", trial" * plan.is_trial + ", by default" * plan.is_default
+        notes = (
+            ", yearly" * (plan.term == "year") + ", trial" * plan.is_trial + ", by default" * plan.is_default
+        )
         part = f": {_span(plan.period, zone)}" * (plan.period != found.period)
         notes += f", from {plan.account}" * (plan.account_id != found.account_id)
         output.line(

@@ -84,7 +84,7 @@ async def export(
     The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals are in the
     metric's units. With --feature, the columns are account, account_id, feature, from, to, used, included and over.
 
-    With --plans, the columns are account, account_id, plan, from, to, quantity, version, is_trial, is_default and subscriber,
+    With --plans, the columns are account, account_id, plan, from, to, quantity, version, term, is_trial, is_default and subscriber,
     which is the account that had the plan. With --plans and --feature, each row of the feature is divided among its plan
     lines, and a row without a plan has the rest.
 

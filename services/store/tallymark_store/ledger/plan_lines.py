@@ -48,7 +48,13 @@ def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:
 
 def _line(phase: Phase, period: Period) -> PlanLine:
     return PlanLine(
-        phase.plan, phase.version, period.start_ns, period.end_ns, phase.quantity, bool(phase.trial_ends_ns)
+        phase.plan,
+        phase.version,
+        period.start_ns,
+        period.end_ns,
+        phase.quantity,
+        bool(phase.trial_ends_ns),
+        term=phase.term,
     )
 
 

@@ -1,7 +1,7 @@
 """Decides what a call of `subscribe` does to the account's billing day (ADR 47). Pure.
 
 - The first subscription sets the billing day. If the billing can't begin as early as the subscription, the subscription gets an anchor.
-- A restart begins a new billing month, unless it has an anchor and the account has another product.
+- A restart, or the first payment after the trial that set it, begins a new billing month, unless it has an anchor and the account has another product.
 - An account whose months begin at 00:00 takes the time of day of an anchor on its billing day.
 
 The account's other subscriptions keep their months.
@@ -24,6 +24,7 @@ from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.billing_changes import next_microsecond
 from tallymark_store.ledger.records import LedgerChange, SetBilling, SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.facts import Start
+from tallymark_store.ledger.rules.phases import phases_before
 from tallymark_store.ledger.subscription_changes import Schedule
 
 
@@ -61,6 +62,7 @@ def subscribed(
     changes, start_ns = schedule.changes({group: facts}), schedule.instant_of(group, start.due)
     has_changed = bool(changes) and changes[0].from_ns < TIME_END_NS
     is_new_term = has_changed and call.first_month == "new" and changes[0].from_ns <= start_ns
+    is_new_term |= has_changed and _is_first_payment(schedule, group, start, start_ns)
     restarts = bool(billings) and is_new_term and start_ns <= schedule.now_ns
     anchor_ns = call.anchor_ns or (start_ns if restarts and schedule.is_anchored(group) else 0)
     wanted = Anchor.at(anchor_ns or start_ns, zone)
@@ -109,6 +111,18 @@ def subscribed(
         kept = Anchor(wanted.month, former.day, former.clock_ns, former.zone)
         new = schedule.scheduled_groups() | new | schedule.anchorings(_instant_of(kept), kept_ns, but=group)
     return Subscribed(schedule.changes(new, _months_with(schedule.calendar.months, billing, zone)), billing)
+
+
+def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: int) -> bool:
+    """Return whether a fact with an anchor begins the first paid term of an account whose billing day only a trial has set."""
+    months, earlier = schedule.calendar.months, phases_before(schedule.timeline(group), start_ns)
+    if not start.anchor_ns or start.trial_ends_ns or len(months.billings) != 1 or not earlier:
+        return False
+    (billing,) = months.billings
+    is_set_by_trial = billing.from_ns == earlier[0].start_ns and not earlier[0].anchor_ns
+    is_its_day = (billing.day, billing.clock_ns) == (Anchor.at(billing.from_ns, billing.zone).day, 0)
+    moves = Anchor.at(start.anchor_ns, billing.zone).day != billing.day
+    return is_set_by_trial and is_its_day and moves and not any(one.paid for one in earlier)
 
 
 def with_waiting_changes(ledger: Ledger, billing: SetBilling, zone: ZoneTable, now_ns: int) -> LedgerChange:

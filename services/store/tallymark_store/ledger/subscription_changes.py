@@ -150,7 +150,7 @@ class Schedule:
 
     def _trial_end(self, call: Subscribe, group: str, start_ns: int) -> int:
         """Return when the trial of a call ends; 0 if it is over, and the plan continues."""
-        timeline = self._timelines.get(group, ())
+        timeline = self.timeline(group)
         current, continues = phase_at(timeline, start_ns) or NO_PLAN, call.after_trial == "continue"
         is_same = current.plan == call.plan
         if is_same and not current.trial_ends_ns and not continues:
@@ -246,6 +246,10 @@ class Schedule:
             and any(not one.anchor_ns for one in (phase_at(timeline, time_ns) or NO_PLAN).subscriptions())
         }
 
+    def timeline(self, group: str) -> Timeline:
+        """Return the account's timeline in a group."""
+        return self._timelines.get(group, ())
+
     def is_anchored(self, group: str) -> bool:
         """Return whether the account's subscription in a group has an anchor."""
         return bool(self._current(group).anchor_ns)
@@ -263,7 +267,7 @@ class Schedule:
         """Return when a fact would take effect that is announced now."""
         if isinstance(due, int):
             return due
-        timeline = self._timelines.get(group, ())
+        timeline = self.timeline(group)
         return term_end(timeline, self.calendar, self.now_ns, of_month=due == "month_end")
 
     def _due(self, when: When, *, waits: bool) -> Due:
@@ -273,7 +277,7 @@ class Schedule:
 
     def _head(self, group: str, due: Due, plan: str) -> _Head:
         facts = self._ledger.subscriptions.facts_of(self._account, group)
-        call = facts[-1].call + 1 if facts else len(self._timelines.get(group, ())) + 1
+        call = facts[-1].call + 1 if facts else len(self.timeline(group)) + 1
         return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
 
     def _groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
@@ -290,11 +294,11 @@ class Schedule:
 
     def _from_now(self, group: str) -> list[Phase]:
         """Return the subscriptions that a group has or will have, the suspended ones too."""
-        phases = phases_from(self._timelines.get(group, ()), self.now_ns)
+        phases = phases_from(self.timeline(group), self.now_ns)
         return [one for phase in phases for one in phase.subscriptions()]
 
     def _subscriptions(self, group: str) -> list[Phase]:
-        timeline = self._timelines.get(group, ())
+        timeline = self.timeline(group)
         current = phase_at(timeline, self.now_ns) or NO_PLAN
         if (
             current.trial_ends_ns and not current.trial_starts_ns
@@ -349,7 +353,7 @@ class Schedule:
 
     def _change(self, group: str, new: list[Fact], calendar: Calendar, number: int) -> TimelineChange | None:
         """Return what some facts change in a group; None if the call that has made them is a repeat."""
-        old, known = self._timelines.get(group, ()), self._facts(group)
+        old, known = self.timeline(group), self._facts(group)
         from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
         derivation = Derivation([*known, *new], self._context(calendar), old, from_ns)
         derivation.run_until(self.now_ns)

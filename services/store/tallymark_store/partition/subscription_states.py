@@ -84,7 +84,7 @@ def subscription_in(
             None,
         ),
         phase.anchor_ns,
-        "year" if phase.years_ns else "month",
+        phase.term,
         term_end(timeline, calendar, now_ns) if state in {"active", "trial", "paused"} else 0,
     )
 

@@ -40,7 +40,7 @@ class Start(_Fact, frozen=True, tag=1):
     first_month: FirstMonth = "whole"
     anchor_ns: Word = 0  # 0: it stays
     is_utc: bool = False
-    term: Term | None = None  # None: it stays if the plan does, and is otherwise the plan's
+    term: Term | None = None  # None: an earlier "year" stays, and otherwise the plan's holds
     trial_ends_ns: Word = 0  # 0: it is no trial
     continues: bool = False  # whether the plan stays after the trial
     shares_allowance: bool = False  # of a trial of rules 12, which has no grant of its own

@@ -10,7 +10,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
-from tallymark_protocol.model import Allowance
+from tallymark_protocol.model import Allowance, Term
 
 Word = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
@@ -42,6 +42,11 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
     trial_starts_ns: Word = 0  # 0: it is no trial, or a trial of rules 12, which shares the paid allowance
     is_contract_end: bool = False  # whether `ends_at` has ended the subscription
     suspended: Phase | None = None  # what this trial or pause interrupts
+
+    @property
+    def term(self) -> Term:
+        """What one payment covers."""
+        return "year" if self.years_ns else "month"
 
     @property
     def is_pause(self) -> bool:

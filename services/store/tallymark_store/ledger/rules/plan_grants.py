@@ -224,7 +224,8 @@ def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant
     """Return a grant that lasts through a phase. A step begins where the allowance changes, or the line of the bill."""
     _, former, had = grant.steps[-1] if grant.steps else (0, phase, None)
     has_new_line = phase.is_derived and (
-        (phase.plan, phase.version, phase.quantity) != (former.plan, former.version, former.quantity)
+        (phase.plan, phase.version, phase.quantity, phase.term)
+        != (former.plan, former.version, former.quantity, former.term)
     )
     if included != had or included.prorated is not None or has_new_line:
         grant.steps.append((phase.start_ns, phase, included))

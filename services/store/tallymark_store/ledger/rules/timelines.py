@@ -273,6 +273,7 @@ class Derivation:
                 former[0].anchor_ns,
                 former[0].is_utc,
             )
+            found.term = "year" if former[0].term == "year" else None  # the year is paid for
             found.years_ns = former[-1].years_ns if self._is_yearly(former[-1]) else 0
         if fact.first_month == "new":
             found.years_ns = 0
