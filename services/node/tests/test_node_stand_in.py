@@ -1,15 +1,22 @@
 """The stand-in does what Stripe's documentation says, and has the types of Stripe's library."""
 
+import asyncio
+import contextlib
 import datetime as dt
 import decimal
 import importlib
 import typing
 from urllib.parse import urlencode
 
+import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
+from tallymark_node.stand_in import server
 from tallymark_node.stand_in.account import StripeAccount
 from tallymark_node.stand_in.api import KEY, LISTS, Api
+from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
 
 METERED = {"price_pro": 1, "price_calls": 0}
 
@@ -295,6 +302,30 @@ def test_a_meter_refuses_bad_events_and_a_known_identifier_for_a_day(scene):
     scene.report(-1)
     scene.move("04-01")
     assert scene.billed() == [decimal.Decimal("0.5"), 0]
+
+
+async def test_the_commands_stand_in_renews_by_itself_when_the_test_clock_has_moved(monkeypatch):
+    monkeypatch.setattr(server, "_TICK_S", 0.01)
+    said, events, clock = asyncio.Queue(), asyncio.Queue(), {TEST_CLOCK_HEADER: "2040-01-31T14:00:00.5Z"}
+
+    async def receive(request):
+        if request.method == "POST":
+            events.put_nowait(await request.json())
+        return web.Response(status=204, headers=clock)
+
+    async with RawTestServer(receive) as endpoint:
+        serving = asyncio.create_task(server.serve(0, str(endpoint.make_url("/")), said.put_nowait))
+        url = (await said.get()).partition(",")[0].split()[-1]
+        async with aiohttp.request("POST", f"{url}/subscribe", data={"account": "acme", "price": "pro"}):
+            clock[TEST_CLOCK_HEADER] = "2040-03-01T00:00:00Z"
+        created, _, renewed = [await events.get() for _ in range(3)]
+        serving.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await serving
+    assert (renewed["type"], renewed["created"] - created["created"]) == (
+        "customer.subscription.updated",
+        29 * 86_400,
+    )
 
 
 # ---------------------------------------------------------------- the types of Stripe's library
