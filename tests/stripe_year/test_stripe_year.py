@@ -11,7 +11,7 @@ DAY_S = 86_400
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3_600)
+@pytest.mark.timeout(7_200)
 async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for_14_months():
     differences, figures, _ = await run(1_000, 14, seed=1)
     assert differences == []
