@@ -148,6 +148,13 @@ async def subscribe(client: AsyncClient) -> None:
     ]
     assert (await client.ingest(sent)).ok
     assert await client.take(12, "tokens", 30, properties={"member": "ann"})
+    if hasattr(client, "pause"):
+        day = dt.timedelta(days=1)
+        await client.subscribe(12, "pro", when=FIRST + 5 * day, anchor=FIRST + dt.timedelta(hours=14))
+        await client.subscribe(12, "basic", when=FIRST + 7 * day, trial_days=3)
+        await client.pause(12, when=FIRST + 20 * day)
+        await client.resume(12, when=FIRST + 22 * day)
+        await client.change_subscription(12, "pro", quantity=3, when=FIRST + 40 * day)
 
 
 async def put_right(client: AsyncClient, name: str, account: int) -> None:

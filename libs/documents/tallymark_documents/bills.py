@@ -56,7 +56,9 @@ class FeatureLine(FeatureShare, frozen=True, kw_only=True):
     """The use of a feature."""
 
     feature: str
-    over_hard_limit: Annotated[str, Meta(description="The part of `over` that came under a hard limit.")]
+    over_hard_limit: Annotated[
+        str, Meta(description="The part of `over` that came under a hard limit or in a trial.")
+    ]
     accounts: list[FeatureShare]
 
 

@@ -14,9 +14,20 @@ from tallymark_documents.exports import FEATURE_COLUMNS, HARD_COLUMN, Line, Line
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
 from tallymark_protocol.messages import AdjustmentLine, QueryBills
 from tallymark_protocol.metric_kinds import PLANS_CODE
+from tallymark_protocol.periods.instants import rfc3339
 
 _OF_PLAN: Final = ("version", "term", "is_trial", "is_default", "subscriber")
-_SEAT_COLUMNS: Final = ("account", "account_id", "plan", "from", "to", "quantity", *_OF_PLAN)
+_SEAT_COLUMNS: Final = (
+    "account",
+    "account_id",
+    "plan",
+    "from",
+    "to",
+    "quantity",
+    *_OF_PLAN,
+    "bill_from",
+    "bill_to",
+)
 _USAGE_COLUMNS: Final = (*FEATURE_COLUMNS, HARD_COLUMN, "plan", *_OF_PLAN)
 _Figures = tuple[int, int, int]  # included, over, and the overage under a hard limit
 
@@ -55,7 +66,7 @@ class PlanRows:
             for stored, bill in zip(page.bills, bills_of(page), strict=True):
                 self.states.add(bill.state)
                 payer = [bill.account, str(bill.account_id)]
-                rows += self._seat_rows(payer, bill.plans, "")
+                rows += self._seat_rows(payer, bill.plans, bill.period, "")
                 for code in self._features:
                     if lines := [one for one in bill.features if one.feature == code]:
                         total = tuple(map(sum, zip(*map(_figures, lines), strict=True)))
@@ -85,7 +96,7 @@ class PlanRows:
         self, payer: list[str], line: AdjustmentLine, one: Adjustment, decimals: int
     ) -> list[Line]:
         if one.change.metric_code == PLANS_CODE:
-            return self._seat_rows(payer, one.plans, one.id)
+            return self._seat_rows(payer, one.plans, one.change.period, one.id)
         for code in self._features:
             if one.change.metric_code == overage_metric(code):
                 included, hard = (wide(line.details.included), line.details.hard) if line.details else (0, 0)
@@ -93,13 +104,15 @@ class PlanRows:
                 return [*self._usage_rows([*payer, code], one.plans, whole, decimals, one.id)]
         return []
 
-    def _seat_rows(self, payer: list[str], plans: Sequence[PlanLine], name: str) -> list[Line]:
+    def _seat_rows(self, payer: list[str], plans: Sequence[PlanLine], bill: Period, name: str) -> list[Line]:
+        """Return the rows of plan lines. `bill` is the period of which they are parts, and by which a price is prorated."""
+        bounds = rfc3339(bill.start_ns), rfc3339(bill.end_ns)
         return [
             (
                 [*payer, line.plan],
                 line.period.start_ns,
                 line.period.end_ns,
-                [str(line.quantity), *_cells(line), *[name] * self._has_ids],
+                [str(line.quantity), *_cells(line), *bounds, *[name] * self._has_ids],
             )
             for line in plans
             if not self._features

@@ -21,7 +21,9 @@ class PlanFeature(msgspec.Struct, frozen=True, kw_only=True):
     used: str
     included: Annotated[str, Meta(description="What the plan's own allowance covered.")]
     over: str
-    over_hard_limit: Annotated[str, Meta(description="The part of `over` that came under a hard limit.")]
+    over_hard_limit: Annotated[
+        str, Meta(description="The part of `over` that came under a hard limit or in a trial.")
+    ]
 
 
 class PlanLine(msgspec.Struct, frozen=True, kw_only=True):

@@ -345,6 +345,11 @@ async def test_an_export_has_a_row_for_each_plan_line(tmp_path, tally):
         await command("export", "2040-07", "--plans", "--output", tmp_path / "seats.parquet")
         (row,) = pq.read_table(tmp_path / "seats.parquet").to_pylist()
         assert (row["subscriber"], row["quantity"], row["is_trial"]) == ("busy", 8, False)
+        assert (row["term"], row["bill_from"], row["bill_to"]) == (
+            "month",
+            "2040-07-01T00:00:00Z",
+            "2040-08-01T00:00:00Z",
+        )
 
 
 @pytest.mark.long

@@ -51,7 +51,7 @@ export function linesOf(bill, zone, named) {
     plans.length > 0 && table([["plan", false], ["period", false], ["version", true], ["quantity", true]], plans),
     usage.length > 0 && table([["metric", false], ["period", false], ["total", "mixed"], ["events", true]], usage),
     features.length > 0 && table([["feature", false], ["period", false], ["used", "mixed"], ["included", "mixed"], ["over", "mixed"]], features),
-    hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} was incurred under a hard limit.`)),
+    hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} was incurred under a hard limit or in a trial.`)),
     adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]].slice(0, width), adjustments.map((row) => row.slice(0, width))),
     plans.length + usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no lines."),
   ];

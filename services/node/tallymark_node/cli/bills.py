@@ -156,7 +156,9 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
         if line.over_hard_limit:
             amount = output.number(line.over_hard_limit, line.decimals)
             output.line(
-                output.printable(f"{amount} of the overage of {line.feature} occurred under a hard limit")
+                output.printable(
+                    f"{amount} of the overage of {line.feature} occurred under a hard limit or in a trial"
+                )
             )
     if found.adjustments:
         rows = [row for one in found.adjustments for row in _adjustment_rows(one, zone)]

@@ -47,7 +47,7 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     "--hard-limit",
     "has_hard",
     is_flag=True,
-    help="With --feature: add a column for the overage that occurred under a hard limit.",
+    help="With --feature: add a column for the overage that occurred under a hard limit or in a trial.",
 )
 @click.option(
     "--by", multiple=True, metavar="KEY", help="Group by this dimension, with one row per value; repeatable."
@@ -84,8 +84,9 @@ async def export(
     The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals are in the
     metric's units. With --feature, the columns are account, account_id, feature, from, to, used, included and over.
 
-    With --plans, the columns are account, account_id, plan, from, to, quantity, version, term, is_trial, is_default and subscriber,
-    which is the account that had the plan. With --plans and --feature, each row of the feature is divided among its plan
+    With --plans, the columns are account, account_id, plan, from, to, quantity, version, term, is_trial, is_default,
+    subscriber (the account that had the plan), and bill_from and bill_to (the period of which the row is a part).
+    With --plans and --feature, each row of the feature is divided among its plan
     lines, and a row without a plan has the rest.
 
     An adjustment on a closed bill is a row with the earlier period and the differences. With --adjustments, the column
@@ -144,7 +145,7 @@ async def export(
         written = await write_lines(client, codes, lines, partial(_writer, output, columns, decimals))
     if rows.hard_lines and not has_hard:
         tell(
-            f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit: --hard-limit shows how much"
+            f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit or in a trial: --hard-limit shows how much"
         )
     if "closed" in rows.states and len(rows.states) > 1:
         tell(
