@@ -273,6 +273,10 @@ async def test_a_prepaid_year_lasts_a_year(business):
         await shop.subscribe("by-price", "monthly", term="year", anchor=at("04-09 08:00"))
         assert (await shop.change_subscription("shrinks", "yearly", quantity=5)).next.at == at("2032-03-01")
         assert (await shop.cancel("leaves"))[0].ends_at == at("2032-03-01")
+        await shop.subscribe("to-months", "yearly")
+        assert (await shop.subscribe("to-months", "monthly")).next.at == at("2032-04-10")
+        with pytest.raises(InvalidRequestError, match="term must be one of month, year, not 'week'"):
+            await shop.subscribe("to-months", "monthly", term="week")
         assert (await shop.cancel("by-price"))[0].ends_at == at("2032-04-09 08:00")
         assert (await shop.cancel("by-price", when="month_end"))[0].ends_at == at("05-09 08:00")
         await shop.move_to("05-02 00:00")

@@ -24,7 +24,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import Allowance, Term
 from tallymark_protocol.periods.instants import Instant, instant_of_argument
-from tallymark_protocol.rules.subscriptions import check_change
+from tallymark_protocol.rules.subscriptions import check_change, check_choices
 from tallymark_protocol.wire.codec import checked
 
 When = Literal["now", "month_end", "term_end"] | Instant
@@ -227,6 +227,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
     async def _change_subscription(
         self, account: Account, call: messages.SubscriptionChange, timeout: float | None
     ) -> SubscriptionsResult:
+        check_choices(call)
         check_change(checked(call, "a subscription"))
         is_early = isinstance(call, messages.SubscriptionUpdate) and isinstance(call.when, int)
         if isinstance(call, messages.Subscribe) or is_early:

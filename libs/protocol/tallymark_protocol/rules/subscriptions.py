@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, get_args
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.plans import check_allowances, check_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
+    AfterTrial,
+    ChangeKind,
+    FirstMonth,
     Subscribe,
     SubscriptionChange,
     SubscriptionUpdate,
     SubscriptionWithdraw,
 )
+from tallymark_protocol.model import Term
 
 _DAYS_MAX: Final = 31
 _LATEST_NS: Final = 7_258_118_400 * 10**9  # the year 2200
+
+
+def check_choices(call: SubscriptionChange) -> None:
+    """Check the fields of a call that have a few possible values, before it is encoded. Raises InvalidRequestError."""
+    for field, kind in (
+        ("term", Term),
+        ("kind", ChangeKind),
+        ("first_month", FirstMonth),
+        ("after_trial", AfterTrial),
+    ):
+        if (value := getattr(call, field, None)) is not None and value not in get_args(kind):
+            raise InvalidRequestError(
+                f"{field} must be one of {', '.join(get_args(kind))}, not {value!r:.40}"
+            )
 
 
 def check_change(call: SubscriptionChange) -> None:

@@ -117,6 +117,7 @@ class Schedule:
             quantity=call.quantity or (same if same.start_ns else current).quantity,
             overrides=same.overrides if overrides is None else overrides,
         )
+        wanted = replace(wanted, years_ns=current.years_ns * self._keeps_years(call, current, wanted))
         has_trial = call.trial_days is not None or call.trial_ends_ns is not None
         may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
         due = self._due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
@@ -147,6 +148,13 @@ class Schedule:
                 raise InvalidRequestError(f"the subscription must end after its start, {rfc3339(start_ns)}")
             facts.append(ContractEnd(*head[:2], call.ends_ns, call.plan))
         return facts
+
+    def _keeps_years(self, call: Subscribe, current: Phase, wanted: Phase) -> bool:
+        """Return whether a subscription with yearly terms still has them after a call."""
+        if call.term is not None or not current.years_ns:
+            return call.term == "year"
+        had, gets = (self._plans[one.plan, one.version].record.plan.term for one in (current, wanted))
+        return gets == "year" or had == "month"  # then an earlier call has named the term
 
     def _trial_end(self, call: Subscribe, group: str, start_ns: int) -> int:
         """Return when the trial of a call ends; 0 if it is over, and the plan continues."""

@@ -13,10 +13,10 @@ _PER_CENTURY: Final = {"day": 36_525, "month": 1_200, "year": 100, None: 1}
 
 
 def is_downgrade(current: Phase, wanted: Phase, plans: Plans) -> bool:
-    """Return whether a change takes something away, and raises nothing that the account has already."""
+    """Return whether a change takes something away, such as a paid year, and raises nothing that the account has already."""
     if current.plan == wanted.plan and current.quantity != wanted.quantity:
         return wanted.quantity < current.quantity
-    loses = False
+    loses = current.term == "year" and wanted.term == "month"
     for uid in features_of(current, plans):
         had, gets = (included_by(phase, plans, uid) for phase in (current, wanted))
         sizes = [(_size_of(had), _size_of(gets)), *_cap_sizes(current, wanted, plans, uid)]
