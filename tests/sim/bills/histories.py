@@ -168,10 +168,8 @@ class History:
     def _may_change(self, event: Usage) -> bool:
         """Return whether a change reaches the sender's endpoint or an adjustment: the sender alone says what is too old for it."""
         payer = self.facts.payer(event.account, event.time)
-        month, hour = self.facts.month(payer, event.time), event.time.replace(minute=0, second=0)
-        is_cut = hour < month[0] or month[1] < hour + HOUR  # a sender compares only whole hours with a bill
-        is_adjusted = month in self.closed[payer] and not is_cut
-        return event.metric != "sum" or event.time > self.now - _REPORTABLE or is_adjusted
+        is_closed = self.facts.month(payer, event.time) in self.closed[payer]
+        return event.metric != "sum" or event.time > self.now - _REPORTABLE or is_closed
 
     def _new_events(self, metric: str, load: str = "") -> list[Usage]:
         rng, found = self._rng, []

@@ -153,7 +153,7 @@ class Facts:
         return found
 
     def plan_lines(self, account: str, month: Span) -> list[PlanLine]:
-        """Return the parts of an account's own month with the same plan, version, quantity and trial state."""
+        """Return the parts of an account's own month with the same plan, version, quantity, term and trial state."""
         found, timelines = [], {BASE: []} | self.timelines(account)
         for group, phases in timelines.items():
             cuts = {*month, self.rates[0][0], *(one.starts for one in phases)}
@@ -161,9 +161,9 @@ class Facts:
                 phase = phase_at(phases, start)
                 if (terms := phase.terms) is not None:
                     what = terms.version.plan, terms.version.number, terms.quantity, bool(phase.trial)
-                    what += (group != ADD_ON and terms.version.amount is not None,)
+                    what += terms.is_yearly, group != ADD_ON and terms.version.amount is not None
                 elif group == BASE and self.default_at(start):
-                    what = DEFAULT_PLAN, 1, 1, False, False
+                    what = DEFAULT_PLAN, 1, 1, False, False, False
                 else:
                     continue
                 is_longer = found and found[-1] == PlanLine(group, *what, found[-1].starts, start)
@@ -213,6 +213,7 @@ class PlanLine(NamedTuple):
     version: int
     quantity: int
     is_trial: bool
+    is_yearly: bool
     replaces_default: bool
     starts: dt.datetime
     ends: dt.datetime

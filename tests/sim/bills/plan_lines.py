@@ -21,13 +21,13 @@ def _rounded(time: dt.datetime) -> dt.datetime:
 
 
 def _add(
-    figures: Figures, account: str, line: tuple[str, int, bool], span: Span, amounts: dict[str, int]
+    figures: Figures, account: str, line: tuple[str, int, bool, bool], span: Span, amounts: dict[str, int]
 ) -> None:
     start, end = map(_rounded, span)
-    plan, version, is_trial = line
+    plan, version, is_trial, is_yearly = line
     for name, amount in amounts.items():
         if start < end and (name, plan) != ("seats", DEFAULT_PLAN):
-            subject = f"{name} of {plan} {version}{' on trial' * is_trial} from {start:%F %T}"
+            subject = f"{name} of {plan} {version}{' on trial' * is_trial}{' yearly' * is_yearly} from {start:%F %T}"
             figures.add(account, subject, end, amount)
 
 
@@ -43,7 +43,10 @@ def found_plan_lines(bills: Iterable[Bill]) -> dict[tuple[str, dt.datetime], Fig
             figures.add(account, "over_hard_limit", end, sum(one.over_hard_limit for one in features))
             for line in lines:
                 amounts = {name: sum(getattr(one, name) for one in line.features) for name in _AMOUNTS}
-                what, span = (line.plan, line.version, line.is_trial), (line.period.start, line.period.end)
+                what, span = (
+                    (line.plan, line.version, line.is_trial, line.term == "year"),
+                    (line.period.start, line.period.end),
+                )
                 _add(figures, str(line.account_id), what, span, amounts | {"seats": line.quantity})
     return found
 
@@ -71,9 +74,10 @@ def expected_plan_lines(
         own = [one for one in drawn if one.account == subscriber and span[0] <= one.time < span[1]]
         figures.add(numbers[account], "over_hard_limit", month[1], sum(one.over_hard_limit for one in own))
         lines = facts.plan_lines(subscriber, span)
+        own = [one for one in own if one.source is not None or facts.default_at(one.time)]
         for line in lines:
             parts = [one for one in own if _line_of(one, lines) is line]
             amounts = {name: sum(getattr(one, name) for one in parts) for name in _AMOUNTS}
-            what, amounts["seats"] = (line.plan, line.version, line.is_trial), line.quantity
+            what, amounts["seats"] = (line.plan, line.version, line.is_trial, line.is_yearly), line.quantity
             _add(figures, numbers[subscriber], what, (line.starts, line.ends), amounts)
     return figures

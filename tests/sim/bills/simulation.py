@@ -417,8 +417,9 @@ class BillSimulation(CallSimulation):
         account = self.rng.choice(history.facts.accounts)
         month = self.rng.choice(history.months(account)[:-1])
         number, name = self._numbers[account], history.facts.name(account, month)
+        is_unique = [history.facts.name(account, one) for one in history.months(account)].count(name) == 1
         for metric in self._metrics:
-            statement = await done(self._client.statement, int(number), metric, name)
+            statement = await done(self._client.statement, int(number), metric, name if is_unique else month)
             total = Fraction(statement.total or 0, 10 ** statement.document["decimals"])
             if total != self._closed[number, month[1]].get((number, metric, month[1]), 0):
                 raise SimulationError(f"BILL-2: the statement of {account} is {statement.text}")

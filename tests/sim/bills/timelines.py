@@ -268,7 +268,11 @@ class _Group:
         had = [self._paid] if self._paid else []
         if self._trial and self._trial_fact.order < fact.order:
             had, self._trial = [self._trial, *had], None
-        other = Terms(fact.version, had[0].quantity, None, had[0].anchor) if had else Terms(fact.version)
+        other = Terms(fact.version)
+        if had:  # a year that was agreed on is paid for
+            other = Terms(
+                fact.version, had[0].quantity, None, had[0].anchor, "year" if had[0].term == "year" else None
+            )
         terms = next((one for one in had if one.version.plan == fact.plan), other)
         return replace(terms, anchor=fact.anchor or terms.anchor, term=fact.term or terms.term)
 
