@@ -1,8 +1,9 @@
 """Which account a subscription at Stripe belongs to, and what is listed about its payments."""
 
 import pytest
-from services.node.tests.stripe_site import running
+from services.node.tests.stripe_site import at, running
 
+from tallymark import Allowance, AsyncClient, Plan, UnavailableError
 from tallymark_api.stripe import records
 
 pytestmark = pytest.mark.long
@@ -139,6 +140,143 @@ async def test_an_edited_link_does_not_lower_a_contract(site):
     )
     site.stripe.cancel(other)
     assert (await site.deliver(), await site.plans()) == ([], ["large"])
+
+
+async def held(site, account="acme"):
+    (one,) = await site.client.subscriptions(account)
+    return one.plan, one.version, one.quantity, one.source
+
+
+async def revise(site, code, price):
+    await site.client.plans.update(Plan(code, {"api": Allowance(1_100)}, stripe_prices=[price]))
+
+
+@pytest.mark.parametrize(
+    ("prices", "end"),
+    [({"price_large": 1}, "canceled"), ({"team": 4}, "canceled"), ({"team": 4}, "unpaid")],
+)
+async def test_a_subscription_by_hand_returns_after_the_buyers(site, prices, end):
+    await site.client.subscribe("acme", "team", quantity=3)
+    await revise(site, "team", "team")
+    await site.move("03-12")
+    other = await site.subscribe(prices)
+    assert (await held(site))[3] == "stripe"
+    await site.move("03-14")
+    site.stripe.update(other, status=end)
+    await site.move("03-14 00:05")
+    assert (await site.deliver(), await held(site)) == ([], ("team", 1, 3, ""))
+    assert (await site.lines())[-1] == ("team", 3, "03-14 00:00")
+    await site.start()
+    assert (await site.listed(), await held(site)) == ([], ("team", 1, 3, ""))
+
+
+async def test_a_free_plan_by_hand_holds_whenever_its_upgrade_is_not_paid_for(site):
+    await site.client.subscribe("acme", "free", source="app")
+    await site.move("03-12")
+    made = await site.subscribe({"price_small": 1})
+    await site.client.change_subscription("acme", "small", overrides={"api": Allowance(2_000)})
+    await revise(site, "small", "price_small")
+    await site.move("03-14")
+    site.stripe.update(made, status="unpaid")
+    assert (await site.deliver(), await held(site)) == ([], ("free", 1, 1, "app"))
+    await site.move("03-16")
+    site.stripe.update(made, status="active", cancel_at_period_end=True)
+    await site.deliver()
+    await site.start()
+    assert (await held(site), await site.left()) == (("small", 1, 1, "stripe"), 2_000)
+    await site.move("04-12 00:05")
+    assert (await site.deliver(), await held(site)) == ([], ("free", 1, 1, "app"))
+
+
+async def test_a_buyers_downgrade_below_the_replaced_subscription_is_listed(site):
+    await site.client.subscribe("acme", "small")
+    await site.move("03-12")
+    other = await site.subscribe({"team": 2})
+    await site.move("03-13")
+    site.stripe.update(other, {"team": 1})
+    assert (await site.deliver(), await site.compare()) == (["plan_conflict"], ["plan_conflict"])
+
+
+@pytest.mark.parametrize("is_buyer_first", [False, True])
+async def test_an_unpaid_subscription_keeps_its_version_and_overrides(site, is_buyer_first):
+    own = await site.subscribe({"price_large": 1})
+    await site.client.change_subscription("acme", "large", overrides={"api": Allowance(9_000)})
+    await revise(site, "large", "price_large")
+    await site.move("03-11")
+    if is_buyer_first:
+        await site.subscribe({"price_small": 1})
+    await site.move("03-12")
+    site.stripe.update(own, status="unpaid")
+    await site.move("03-13")
+    if not is_buyer_first:
+        await site.subscribe({"price_small": 1})
+    await site.start()
+    assert await site.plans() == ["small"]
+    await site.move("03-14")
+    site.stripe.update(own, status="active")
+    await site.deliver()
+    assert (await held(site), await site.left()) == (("large", 1, 1, "stripe"), 9_000)
+
+
+@pytest.mark.parametrize("end", ["03-14", "03-26"])
+async def test_the_rest_of_a_trial_returns_and_then_the_former_plan(site, end):
+    await site.client.subscribe("acme", "team", quantity=2, source="sales")
+    await site.move("03-11")
+    await site.client.subscribe("acme", "large", quantity=1, trial_ends_at=at("03-25"))
+    await site.move("03-12")
+    other = await site.subscribe({"price_small": 1})
+    assert await site.plans() == ["small"]
+    await site.move(end)
+    site.stripe.cancel(other)
+    assert await site.deliver() == []
+    await site.start()
+    (one,) = await site.client.subscriptions("acme")
+    assert (one.plan, one.trial_ends_at) == (("large", at("03-25")) if end < "03-25" else ("team", None))
+    await site.move("03-27")
+    assert await held(site) == ("team", 1, 2, "sales")
+
+
+async def test_a_trial_returns_though_a_call_fails(site, monkeypatch):
+    await site.client.subscribe("acme", "free", source="app")
+    await site.client.subscribe("acme", "small", trial_ends_at=at("03-25"))
+    await site.move("03-12")
+    other = await site.subscribe({"price_small": 1})
+    await site.move("03-14")
+    subscribe = AsyncClient.subscribe
+
+    async def failing(client, *args, **options):
+        if options["trial_ends_at"]:
+            raise UnavailableError("no answer")
+        return await subscribe(client, *args, **options)
+
+    monkeypatch.setattr(AsyncClient, "subscribe", failing)
+    site.stripe.cancel(other)
+    with pytest.raises(AssertionError, match="no answer"):
+        await site.deliver()
+    await site.stop()
+    monkeypatch.setattr(AsyncClient, "subscribe", subscribe)
+    await site.start()
+    assert await site.plans() == ["small"]
+    await site.move("03-26")
+    assert await held(site) == ("free", 1, 1, "app")
+
+
+async def test_a_contract_by_hand_outlasts_the_cancellation_that_follows_it(site):
+    await site.client.subscribe("acme", "free")
+    await site.move("03-12")
+    made = await site.subscribe({"price_small": 1})
+    await site.move("03-14")
+    await site.client.subscribe("acme", "large")
+    site.stripe.cancel(made)
+    assert (await site.deliver(), await site.plans()) == ([], ["large"])
+
+
+async def test_a_trial_does_not_expose_the_contract_beneath_it(site):
+    await site.client.subscribe("acme", "large")
+    await site.client.subscribe("acme", "team", trial_days=14)
+    await site.move("03-12")
+    await site.subscribe({"price_small": 1})
+    assert (await site.listed(), await site.plans()) == (["plan_conflict"], ["team"])
 
 
 async def test_subscribers_keep_their_plan_when_its_lookup_key_moves(site):

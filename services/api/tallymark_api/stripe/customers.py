@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-import tallymark
 from tallymark import AsyncClient, InvalidRequestError
 from tallymark_api.stripe.changes import Change
 from tallymark_api.stripe.directory import Directory
@@ -17,9 +17,10 @@ from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.payers import Links
-from tallymark_api.stripe.records import Mismatch, MismatchError
-from tallymark_api.stripe.steps import Step, remaining, replayed, takes_away
-from tallymark_api.stripe.terms import SOURCE, Rules, Target, Terms, state_of, target_of
+from tallymark_api.stripe.records import Mismatch, MismatchError, Replaced
+from tallymark_api.stripe.replaced import Ours, Replacements, stranded
+from tallymark_api.stripe.steps import Step, remaining, replayed
+from tallymark_api.stripe.terms import SOURCE, Rules, Target, state_of, target_of
 from tallymark_protocol.definitions.plans import group_of
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 _FETCHES_MAX: Final = 3  # of a customer that keeps changing while it is compared
 _SKEW_S: Final = 2  # that a change waits for our clock to reach Stripe's
-_Ours = dict[str, tallymark.Subscription]  # by group
 
 
 class _History(NamedTuple):
@@ -114,6 +114,9 @@ class Customers:
             target, ours = self._target(own, payers), await self._ours(account)
             if account in self._directory.erased or remaining(target, ours, self._rules(payers)):
                 return None
+            if stranded(self._links.replaced(account), ours, self._directory.by_code):
+                return None
+            found += self._conflicts(self._replacements(account, own, payers), account, target, ours)
             found += [replace(one, account_id=account) for one in target.mismatches]
         waits = any(map(self._feed.is_unfollowed, self._feed.changes_of(customer)))
         return None if waits and not _has_unknown_price(found) else _own(found, customer)
@@ -166,13 +169,15 @@ class Customers:
         if not any(one.subscriptions for one in histories.values()):
             return _never_subscribed(account, before)
 
-        async def apply(steps: list[Step]) -> _Ours:
+        replacements = self._replacements(account, own, payers)
+
+        async def apply(steps: list[Step]) -> Ours:
             for step in steps:
-                await self._apply(account, step, payers[0])
+                await replacements.apply(step)
             return await self._ours(account) if steps else ours
 
         def allowed(steps: list[Step]) -> list[Step]:
-            return [one for one in steps if not self._is_outranked(account, one.terms, before)]
+            return [one for one in steps if not replacements.is_outranked(one.terms, before)]
 
         ours, target = before, self._target(own, payers)
         first = next((index for index, one in enumerate(changes) if self._feed.is_unfollowed(one)), None)
@@ -186,16 +191,27 @@ class Customers:
         steps = allowed(remaining(target, ours, rules))
         await self._list_undated(account, payers, steps, ours)
         await apply(steps)
+        await replacements.finish(target)
         await self._choose_payer(account, own, rules)
-        text = (
-            "the checkout's plan {!r} would lower a subscription that isn't from Stripe: cancel one of them"
-        )
-        found = target.mismatches + [
-            Mismatch("plan_conflict", text.format(terms.plan), terms.subscription.customer)
+        found = [replace(one, account_id=account) for one in target.mismatches]
+        return found + self._conflicts(replacements, account, target, before)
+
+    def _replacements(self, account: int, own: Sequence[Subscription], payers: Sequence[str]) -> Replacements:
+        given = {one.id: {terms.plan for terms in self._target([one]).terms.values()} for one in own}
+        call = partial(self._apply, account, customer=payers[0])
+        plans = self._directory.by_code
+        return Replacements(account, self._links, plans, given, partial(self._ours, account), call)
+
+    def _conflicts(
+        self, replacements: Replacements, account: int, target: Target, ours: Ours
+    ) -> list[Mismatch]:
+        text = "the checkout's plan {!r} gives less than a subscription that isn't from Stripe: cancel one of them"
+        return [
+            Mismatch("plan_conflict", text.format(terms.plan), terms.subscription.customer, account)
             for terms in target.terms.values()
-            if terms.subscription and self._is_outranked(account, terms, before)
+            if terms.subscription
+            and (replacements.is_outranked(terms, ours) or replacements.has_lowered(terms))
         ]
-        return [replace(one, account_id=account) for one in found]
 
     # ------------------------------------------------------------ whose subscriptions
 
@@ -214,21 +230,6 @@ class Customers:
     def _gives_plan(self, subscription: Subscription) -> bool:
         return bool(target_of([subscription], subscription.created, self._rules()).terms)
 
-    def _is_outranked(self, account: int, terms: Terms, ours: _Ours) -> bool:
-        """Return whether terms that only a checkout's reference brought would lower a subscription from another source."""
-        plans, subscription = self._directory.by_code, terms.subscription
-        held = ours.get(group_of(plans[terms.plan])) if subscription and terms.plan in plans else None
-        if subscription is None or held is None or held.source == SOURCE or held.state == "trial":
-            return False
-        links = self._links.of(account)
-        if not any(one.is_named and one.customer == subscription.customer for one in links):
-            return False
-        # A later change by hand is undone, as for every subscription of the account's first customer.
-        is_later = (
-            links[0].customer != subscription.customer or held.started_at.timestamp() < subscription.created
-        )
-        return is_later and takes_away(held, plans[held.plan], plans[terms.plan], terms.quantity)
-
     async def _choose_payer(self, account: int, own: Sequence[Subscription], rules: Rules) -> None:
         """Map an account to its first customer with a live subscription. A customer that never subscribed stays."""
         now_s, mapped = self._now_s(), self._directory.customers.get(account, rules.payers[0])
@@ -245,7 +246,7 @@ class Customers:
 
     # ------------------------------------------------------------ the account
 
-    async def _ours(self, account: int) -> _Ours:
+    async def _ours(self, account: int) -> Ours:
         found = await self._client.subscriptions(account, include_paused=True)
         if any(one.plan not in self._directory.by_code for one in found):
             await self._directory.refresh()
@@ -254,11 +255,13 @@ class Customers:
             group_of(plans[one.plan]): one for one in found if one.state != "default" and one.plan in plans
         }
 
-    async def _apply(self, account: int, step: Step, customer: str) -> None:
-        """Make a call. If the raw events of its time are gone, it holds from the earliest possible instant."""
+    async def _apply(self, account: int, step: Step, customer: str) -> int:
+        """Make a call, and return from when it holds. If raw events are gone, that is the earliest possible instant."""
         if step.action != "schedule_end" and 0 < (ahead_s := (step.time_s or 0) - self._now_s()) <= _SKEW_S:
             await asyncio.sleep(ahead_s)  # or a window would end at the anchor, a moment after the change
-        is_dated = step.time_s is not None and (step.time_s <= self._now_s() or step.action == "schedule_end")
+        is_dated = step.time_s is not None and (
+            step.time_s <= self._now_s() or step.action in {"schedule_end", "give_back"}
+        )
         when_ns = (step.time_s or 0) * SECOND_NS if is_dated else None  # Stripe's clock may be ahead
         try:
             await self._call(account, step, when_ns)
@@ -272,6 +275,8 @@ class Customers:
                 "because earlier raw events are gone: check the bills between these times"
             )
             await self._notices.add(Mismatch("late_change", text, customer, account))
+            return -(-earliest_ns // SECOND_NS)
+        return self._now_s() if when_ns is None else when_ns // SECOND_NS
 
     async def _call(self, account: int, step: Step, when_ns: int | None) -> None:
         client, terms = self._client, step.terms
@@ -279,6 +284,8 @@ class Customers:
         match step.action:
             case "subscribe" | "restart" | "end_contract":
                 await self._subscribe(account, step, when_ns)
+            case "give_back" if step.replaced:
+                await self._give_back(account, step.replaced, when_ns)
             case "seats":
                 when = "now" if when_ns is None else when_ns
                 await client.change_subscription(account, terms.plan, quantity=terms.quantity, when=when)
@@ -297,6 +304,8 @@ class Customers:
             account,
             terms.plan,
             quantity=terms.quantity,
+            version=step.replaced.version if step.replaced else None,
+            overrides=step.replaced.overrides if step.replaced else None,
             when="now" if when_ns is None else when_ns,
             anchor=cycle and cycle.anchor_s * SECOND_NS,
             term=cycle and cycle.term,
@@ -308,9 +317,24 @@ class Customers:
             source=SOURCE,
         )
 
-    async def _list_undated(
-        self, account: int, payers: Sequence[str], steps: list[Step], ours: _Ours
-    ) -> None:
+    async def _give_back(self, account: int, one: Replaced, when_ns: int | None) -> None:
+        ends_with_trial = one.end_s is not None and one.end_s == one.trial_end_s
+        await self._client.subscribe(
+            account,
+            one.plan,
+            quantity=one.quantity,
+            version=one.version,
+            overrides=one.overrides,
+            when="now" if when_ns is None else when_ns,
+            anchor=one.anchor_s and one.anchor_s * SECOND_NS,
+            term=one.term,
+            trial_ends_at=one.trial_end_s and one.trial_end_s * SECOND_NS,
+            after_trial="continue" if one.trial_end_s and not ends_with_trial else "end",
+            ends_at=None if ends_with_trial else one.end_s and one.end_s * SECOND_NS,
+            source=one.source,
+        )
+
+    async def _list_undated(self, account: int, payers: Sequence[str], steps: list[Step], ours: Ours) -> None:
         """List the changes of followed plans that hold from now because Stripe's events are missing."""
         if any(map(self._feed.lacks_events, payers)):
             followed = {group for group, one in ours.items() if one.source == SOURCE}
@@ -337,7 +361,7 @@ def _unexplained(steps: list[Step]) -> list[Step]:
     return [one for one in steps if one.action not in {"schedule_end", "end_contract"}]
 
 
-def _never_subscribed(account: int, ours: _Ours) -> list[Mismatch]:
+def _never_subscribed(account: int, ours: Ours) -> list[Mismatch]:
     """Return the mismatches of an account whose customer has no subscription. Stripe keeps the cancelled ones too."""
     text = "the account has the plan {!r} from Stripe, but this customer never had a subscription"
     return [

@@ -22,7 +22,16 @@ from tallymark_api import limits
 from tallymark_api.stripe.directory import Directory, no_account
 from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.objects import Checkout, Subscription
-from tallymark_api.stripe.records import DAY_S, PAYER_SHELVES, PAYERS, Link, Mismatch, MismatchError, Payers
+from tallymark_api.stripe.records import (
+    DAY_S,
+    PAYER_SHELVES,
+    PAYERS,
+    Link,
+    Mismatch,
+    MismatchError,
+    Payers,
+    Replaced,
+)
 from tallymark_runtime.coordinator import Coordinator
 
 if TYPE_CHECKING:
@@ -84,6 +93,11 @@ class Links:
         """Return the other customers of a customer's accounts."""
         found = {one.customer for account in self.accounts_of(customer) for one in self.of(account)}
         return sorted(found - {customer})
+
+    def replaced(self, account: int) -> list[Replaced]:
+        """Return an account's subscriptions that wait for their return."""
+        payers = self._stored(account)
+        return payers.replaced if payers else []
 
     def _stored(self, account: int) -> Payers | None:
         return self._shelves[account % PAYER_SHELVES].get(account)
@@ -208,7 +222,7 @@ class Links:
         if not mapped and not by_name and links[0].customer == customer:
             # The link is stored first: after a crash, a mapping without one would count as loaded.
             mapped = customer
-            await self._store(account, Payers(mapped, links))
+            await self._store(account, Payers(mapped, links, self.replaced(account)))
             await self._directory.map(account, mapped)
         links = [
             replace(one, subscriptions=[*one.subscriptions, subscription.id])
@@ -216,15 +230,21 @@ class Links:
             else one
             for one in links
         ]
-        await self._store(account, Payers(mapped, links))
+        await self._store(account, Payers(mapped, links, self.replaced(account)))
 
     async def remap(self, account: int, customer: str) -> None:
         """Have the senders report an account's usage to another of its customers."""
         async with self._directory.turn:
             await self._directory.refresh_customers()
             if links := self.of(account):
-                await self._store(account, Payers(customer, links))
+                await self._store(account, Payers(customer, links, self.replaced(account)))
                 await self._directory.map(account, customer)
+
+    async def store_replaced(self, account: int, replaced: list[Replaced]) -> None:
+        """Store the subscriptions of a linked account that wait for their return."""
+        async with self._directory.turn:
+            if (payers := self._stored(account)) and payers.replaced != replaced:
+                await self._store(account, replace(payers, replaced=replaced))
 
     async def forget_erased(self) -> None:
         """Remove the links of erased accounts."""

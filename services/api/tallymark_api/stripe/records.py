@@ -21,6 +21,7 @@ from typing import Final, Literal
 import msgspec
 
 from tallymark_api.stripe.signals import Subject
+from tallymark_protocol.model import Allowance, Term
 
 OWNER: Final = b"stripe/owner"
 REPORT: Final = b"stripe/report"
@@ -107,6 +108,22 @@ class Link(msgspec.Struct, frozen=True, array_like=True):
     is_named: bool  # whether a checkout named the account; otherwise somebody mapped it
 
 
+class Replaced(msgspec.Struct, frozen=True, array_like=True):
+    """A subscription of an account that another one has replaced, and that may return."""
+
+    plan: str
+    version: int
+    quantity: int
+    overrides: dict[str, Allowance]
+    source: str
+    start_s: int
+    end_s: int | None
+    trial_end_s: int | None
+    anchor_s: int | None
+    term: Term
+    is_paused: bool
+
+
 class Payers(msgspec.Struct, frozen=True, array_like=True):
     """The customers that pay for one account."""
 
@@ -114,6 +131,7 @@ class Payers(msgspec.Struct, frozen=True, array_like=True):
         str  # the account's customer in the senders' mapping. If somebody changes that, the links are void.
     )
     links: list[Link]  # the oldest first, which is their precedence
+    replaced: list[Replaced] = []  # in the order in which they return
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True):

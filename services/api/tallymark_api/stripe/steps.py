@@ -13,23 +13,27 @@ from typing import Literal, NamedTuple
 import tallymark
 from tallymark_api.stripe.changes import Change
 from tallymark_api.stripe.objects import Subscription
-from tallymark_api.stripe.records import DAY_S
+from tallymark_api.stripe.records import DAY_S, Replaced
 from tallymark_api.stripe.terms import SOURCE, Cycle, Rules, Target, Terms, end_of, target_of
 from tallymark_protocol.model import Allowance, Plan
 
-Action = Literal["subscribe", "restart", "seats", "pause", "resume", "cancel", "schedule_end", "end_contract"]
+Action = Literal[
+    "subscribe", "restart", "seats", "pause", "resume", "cancel", "schedule_end", "end_contract", "give_back"
+]
 
 
 class Step(NamedTuple):
     """One call.
 
     "restart" subscribes with a new allowance, because a new period was paid for. "end_contract" schedules the end of a
-    subscription without an anchor, so that its hours after the account's last midnight bring no allowance.
+    subscription without an anchor, so that its hours after the account's last midnight bring no allowance. "give_back"
+    subscribes to what a plan from Stripe has replaced.
     """
 
     action: Action
     terms: Terms
     time_s: int | None  # None: now
+    replaced: Replaced | None = None  # the subscription that returns with this call
 
 
 def replayed(
@@ -196,22 +200,23 @@ def _has_foreign_change(ours: tallymark.Subscription) -> bool:
 
 
 def _terms_in(ours: tallymark.Subscription) -> Terms:
-    anchor_s = _seconds(ours.anchor)
+    anchor_s = seconds_of(ours.anchor)
     return Terms(
         ours.plan,
         ours.quantity,
         ours.state == "paused",
-        _seconds(ours.trial_ends_at),
-        _seconds(ours.ends_at),
+        seconds_of(ours.trial_ends_at),
+        seconds_of(ours.ends_at),
         None if anchor_s is None else Cycle(anchor_s, ours.term),
     )
 
 
-def _seconds(time: dt.datetime | None) -> int | None:
+def seconds_of(time: dt.datetime | None) -> int | None:
+    """Return a time in seconds since the Unix epoch."""
     return None if time is None else int(time.timestamp())
 
 
-def takes_away(ours: tallymark.Subscription, had: Plan, gets: Plan, quantity: int) -> bool:
+def takes_away(ours: Replaced, had: Plan, gets: Plan, quantity: int) -> bool:
     """Return whether a plan would cost a subscription its overrides, or a part of an allowance."""
 
     def size(allowance: Allowance | None, seats: int) -> float:
