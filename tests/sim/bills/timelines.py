@@ -89,6 +89,11 @@ class Fact:
     is_of_trial: bool = False  # whether it waits for the end of a trial
 
     @property
+    def withdrawn_as(self) -> str:
+        """The kind by which a withdrawal names the fact."""
+        return "pause" if self.kind == "resume" else self.kind
+
+    @property
     def order(self) -> tuple[dt.datetime, dt.datetime]:
         """Sorts facts. Of two at one instant, the later call's wins."""
         return self.announced, self.made
@@ -231,12 +236,12 @@ class _Group:
             whens = [_TRIAL_END, *[TERM_END] * (fact.kind == "cancellation" and is_paid)]
         due = self._due(replace(fact, when=whens[0]))
         if fact.kind == "withdrawal":
-            self._withdraw(lambda one: one.kind in fact.kinds)
+            self._withdraw(lambda one: one.withdrawn_as in fact.kinds)
             return
         if fact.kind == "trial" and not fact.continues:  # the paid plan goes on beneath it
             self._withdraw(lambda one: one.kind != "migration" and one.plan == fact.plan)
         elif fact.kind in {"plan", "trial"}:
-            self._withdraw(lambda one: one.kind in KINDS and self._due(one) >= due)
+            self._withdraw(lambda one: one.withdrawn_as in KINDS and self._due(one) >= due)
         elif fact.kind in {"quantity", "overrides"}:
             self._withdraw(
                 lambda one: one.kind == fact.kind and isinstance(one.when, str) and self._due(one) >= due
