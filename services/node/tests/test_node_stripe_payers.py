@@ -5,6 +5,7 @@ from services.node.tests.stripe_site import at, running
 
 from tallymark import Allowance, AsyncClient, Plan, UnavailableError
 from tallymark_api.stripe import records
+from tallymark_runtime.catalogs.reloaded_customers import all_reloaded
 
 pytestmark = pytest.mark.long
 
@@ -51,6 +52,24 @@ async def test_a_loaded_mapping_wins_over_references(site):
     site.stripe.buy(payer, {"price_pack": 1}, reference="cart 3")
     assert (await site.deliver(), await site.plans(), await site.left()) == ([], ["phone", "small"], 1_030)
     assert len(await site.client.senders.customers()) == 1
+
+
+async def test_loading_the_mapping_of_a_checkout_makes_it_win(site):
+    payer = (await site.subscribe({"price_small": 1}))["customer"]
+    await site.client.senders.set_customers({"acme": payer})
+    site.stripe.buy(payer, {"price_pack": 1}, reference="cart 1")
+    await site.subscribe({"price_phone": 1}, "cart 2", payer)
+    assert (await site.listed(), await site.plans(), await site.left()) == ([], ["phone", "small"], 1_030)
+    assert len(await site.client.senders.customers()) == 1
+    await site.client.senders.set_customers({"acme": ""})
+    assert await all_reloaded(site.coordinator) == {}
+
+
+async def test_the_followers_repeated_call_does_not_count_as_loading(site):
+    payer = (await site.subscribe({"price_small": 1}, "red"))["customer"]
+    await site.client.senders._set_customers({"red": payer}, None, is_followed=True)
+    await site.subscribe({"price_large": 1}, "blue", payer)
+    assert (await site.plans("red"), await site.plans("blue")) == (["small"], ["large"])
 
 
 async def test_a_loaded_customer_keeps_its_account_after_the_mapping_has_moved(site):

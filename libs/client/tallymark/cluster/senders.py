@@ -260,6 +260,11 @@ class AsyncSenders:
         Raises:
             InvalidRequestError: `customers` is empty.
         """
+        return await self._set_customers(customers, timeout, is_followed=False)
+
+    async def _set_customers(
+        self, customers: Mapping[Account, str], timeout: float | None, *, is_followed: bool
+    ) -> int:
         if not customers:
             raise InvalidRequestError("there are no customers to store")
         names = [account for account in customers if isinstance(account, str)]
@@ -271,7 +276,7 @@ class AsyncSenders:
         count = 0
         most = limits.SENDER_CUSTOMERS_CALL_MAX
         for first in range(0, len(listed), most):
-            message = SenderCustomers(dict(listed[first : first + most]))
+            message = SenderCustomers(dict(listed[first : first + most]), is_followed=is_followed)
             count = await change(self._client, partial(_store_customers, message), timeout, role="alerts")
         return count
 

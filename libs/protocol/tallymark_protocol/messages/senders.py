@@ -63,6 +63,7 @@ class SenderCustomers(Message, frozen=True, tag="sender_customers"):
 
     customers: dict[int, str] = {}  # by account; "": none any more
     as_of: int = 0
+    is_followed: bool = False  # whether the follower of Stripe sets them; otherwise somebody loads them
 
 
 class SenderBacklog(Message, frozen=True):

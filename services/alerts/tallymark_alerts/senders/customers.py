@@ -16,6 +16,7 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError, UnavailableError
 from tallymark_protocol.messages import CustomersResult, SenderCustomers
+from tallymark_runtime.catalogs.reloaded_customers import reloaded_in, reloaded_key
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.late_changes import check_unchanged
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, as_read
@@ -98,7 +99,7 @@ async def set_customers(coordinator: Coordinator, call: SenderCustomers) -> Cust
             f"at most {limits.SENDER_CUSTOMERS_MAX} accounts have a stored customer: name others by their customers' ids"
         )
     for number, shelf in shelves.items():
-        await _store(coordinator, number, shelf, call.as_of)
+        await _store(coordinator, number, shelf, call)
     return CustomersResult(len(await _all(coordinator)))
 
 
@@ -109,15 +110,23 @@ async def _all(coordinator: Coordinator) -> Shelf:
     return found
 
 
-async def _store(coordinator: Coordinator, number: int, changes: Shelf, as_of: int) -> None:
+async def _store(coordinator: Coordinator, number: int, changes: Shelf, call: SenderCustomers) -> None:
     assert 0 <= number < SHELVES, "`shelf_of` gives such numbers"
     key = shelf_key(number)
     for _ in range(_ATTEMPTS_MAX):
         item = await coordinator.get(key)
-        check_unchanged(item, as_of, "the customers of accounts")
-        shelf = {**({} if item is None else decode_shelf(item)), **changes}
+        check_unchanged(item, call.as_of, "the customers of accounts")
+        known = {} if item is None else decode_shelf(item)
+        shelf = known | changes
         value = msgspec.msgpack.encode({one: name for one, name in sorted(shelf.items()) if name})
-        condition = as_read(key, item)
-        if (await coordinator.txn([condition], [Put(key, value)])).succeeded:
+        puts = [Put(key, value)]
+        # The condition covers this record too, because it changes only together with the mapping.
+        before = reloaded_in(await coordinator.get(reloaded_key(number)))
+        reloaded = {one: name for one, name in before.items() if shelf.get(one) == name}
+        if not call.is_followed:
+            reloaded |= {one: name for one, name in changes.items() if known.get(one) == name}
+        if reloaded != before:
+            puts.append(Put(reloaded_key(number), msgspec.msgpack.encode(reloaded)))
+        if (await coordinator.txn([as_read(key, item)], puts)).succeeded:
             return
     raise UnavailableError("other calls keep changing customers", code=ErrorCode.TIMEOUT)

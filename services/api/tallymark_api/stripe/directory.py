@@ -12,6 +12,7 @@ from tallymark_api import limits
 from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.records import LOOKUP_KEYS, Mismatch, MismatchError
 from tallymark_protocol.model import Plan
+from tallymark_runtime.catalogs.reloaded_customers import all_reloaded
 from tallymark_runtime.coordinator import Coordinator
 
 
@@ -98,6 +99,11 @@ class Directory:
             return []
         return [] if number in self.customers else [number]
 
+    async def is_reloaded(self, customer: str) -> bool:
+        """Return whether somebody has loaded a customer's mapping although it was there already."""
+        reloaded = await all_reloaded(self._coordinator)
+        return any(reloaded.get(account) == customer for account in self._accounts.get(customer, ()))
+
     async def number_of(self, reference: str) -> int:
         """Return the number of the account that a reference would name."""
         return await self._client.account_number(reference)
@@ -109,7 +115,7 @@ class Directory:
 
     async def map(self, account: int, customer: str) -> None:
         """Give an account a customer. The caller holds `turn`."""
-        await self._client.senders.set_customers({account: customer})
+        await self._client.senders._set_customers({account: customer}, None, is_followed=True)
         if former := self.customers.get(account):
             self._accounts[former].remove(account)
         self.customers[account] = customer

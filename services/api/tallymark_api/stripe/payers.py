@@ -126,7 +126,9 @@ class Links:
             if one.client_reference_id and one.created < self._feed.upgraded_s and mapped
         }
         named = [await self._directory.number_of(one) for one in sorted(earlier)]
-        return not self._is_mapped_by_hand(customer, mapped, named)
+        if self._is_mapped_by_hand(customer, mapped, named):
+            return False
+        return not (mapped and await self._directory.is_reloaded(customer))
 
     # ------------------------------------------------------------ deciding
 

@@ -9,6 +9,7 @@ stripe/cursor                     `Cursor`
 stripe/notices                    a list of `Notice`
 stripe/lookup_keys                by price, the last lookup key by which it had a plan
 stripe/payers/<number>            `Payers` by account, for the accounts whose number has that remainder
+stripe/reloaded/<number>          see `tallymark_runtime.catalogs.reloaded_customers`
 stripe/purchases/<day>/<id>       `Purchase`, by the day and the id of its checkout; kept while the checkout can be granted
 
 No record has an account's name, and the owner removes an erased account's `Payers`.
