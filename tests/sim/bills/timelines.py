@@ -312,6 +312,10 @@ class _Group:
         if fact.first_month == "new" or now - _REMAINDER < start >= running.starts + _REMAINDER:
             running.ends, running.is_whole = now, False
             return Window(now, end, is_part=True)
+        last = self.phases[-1].window
+        if running is self._window and running is not last and last and last.ends == now > end - _REMAINDER:
+            last.ends = end  # a remainder between the old term and the new one brings no allowance
+            return last
         running.ends = end if end >= running.starts + _REMAINDER else span(end)[1]
         return running
 
