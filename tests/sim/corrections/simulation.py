@@ -4,7 +4,7 @@ Each metric gets one correction or revert after the other; callers repeat each u
 day before yesterday is sealed from the start, and yesterday becomes sealed during the run. These have to hold:
 
 FIX-1  every total, group, list and ranking of an open day is that of a plain count over the events that should count
-FIX-2  a sealed total stays, and with its adjustments it is that count
+FIX-2  a sealed total stays, and with its adjustments it is that count; unless it is a sum, that holds for the month's line
 FIX-3  an account has used as much of a feature as its events that count
 """
 
@@ -37,7 +37,9 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
+from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.periods.zones import UTC
 from tallymark_store.corrections.work import Work
 from tallymark_store.wal import WalConfig
 
@@ -54,6 +56,8 @@ METRICS = {"sum": AggType.SUM, "latest": AggType.LATEST, "set": AggType.COUNT_UN
 SECOND_METRICS = {"max": AggType.MAX, "count": AggType.COUNT}  # count the events of "sum"
 TODAY_NS = EPOCH_NS // DAY_NS * DAY_NS
 DAYS = [Period(TODAY_NS + day * DAY_NS, TODAY_NS + (day + 1) * DAY_NS) for day in (-2, -1, 0)]
+_MONTH = month_of(TODAY_NS, UTC)
+_MONTH_NAME = f"{from_ns(TODAY_NS):%Y-%m}"
 # Of the feature that "spent" draws on; that metric has events of today alone, and is never sealed.
 INCLUDED = 10**6
 DEATHS_IN_AMENDMENTS = Options(stores=3, kinds=("kill",))
@@ -87,6 +91,9 @@ class CorrectionSimulation(CallSimulation):
         self._sent: dict[str, Event] = {}  # by id
         self._voided: list[Event] = []  # that callers have tried to void
         self._sealed: dict[tuple[Any, str], Any] = {}  # the totals of the day that is sealed from the start
+        self._of_months: dict[
+            str, tuple[AggType, list[Usage]]
+        ] = {}  # the metrics that aren't sums, as last checked
         self._busy = set(METRICS)
         self._deaths_left = 2 if self.options.kinds == DEATHS_IN_AMENDMENTS.kinds else 0
         self._unlisted: set[int] = set()  # numbers of accounts that the checks of lists pass over
@@ -151,6 +158,7 @@ class CorrectionSimulation(CallSimulation):
         self._go(lambda: not self._busy, "through with the corrections")
         self._go(lambda: all(is_over() for is_over in self._attempts) and self._is_at_rest(), "at rest")
         self._do(cluster, self._check(cluster.auditor.client, self.steps))
+        self._check_months(cluster)
         if self.operator is not None and self.operator.ended_ns:
             cluster.crash()
             self.cluster = cluster = restored_cluster(self, self.operator.target, cluster.partition_count)
@@ -158,6 +166,7 @@ class CorrectionSimulation(CallSimulation):
             cluster.start()
             self._go(cluster.is_restored, "restored")
             self._do(cluster, self._check_restored(cluster.auditor.client))
+            self._check_months(cluster)
 
     # ------------------------------------------------------------ calls
 
@@ -358,6 +367,10 @@ class CorrectionSimulation(CallSimulation):
     ) -> None:
         adjustments = await client.adjustments.list(code, timeout=TIMEOUT_S)
         self.adjustments += len(adjustments)
+        is_sum = agg in {AggType.SUM, AggType.COUNT}
+        if not is_sum:
+            self._of_months[code] = agg, counting
+            _expect("FIX-2", f"the adjustments of {code} in a running month", adjustments, [])
         for day in DAYS:
             events = {
                 account: [
@@ -378,11 +391,49 @@ class CorrectionSimulation(CallSimulation):
                     if (one.change.account, one.change.period) == (str(account), day)
                 ]
                 adjusted = (found or 0) + sum(change.difference for change in changes)
-                _expect("FIX-1" if day == DAYS[2] else "FIX-2", what, adjusted, total_of(agg, own) or 0)
+                if is_sum or day == DAYS[2]:
+                    _expect("FIX-1" if day == DAYS[2] else "FIX-2", what, adjusted, total_of(agg, own) or 0)
             if day == DAYS[2]:
                 await self._check_reads(
                     client, code, agg, {account: own for account, own in events.items() if own}
                 )
+
+    def _check_months(self, cluster: Cluster) -> None:
+        """Let the month end and be sealed, and compare the lines whose adjustments have waited for that."""
+        if not self._of_months:
+            return
+        for clock in (
+            *(one.clock for one in cluster.processes.values()),
+            *(one._clock for one in cluster.roles),
+        ):
+            clock.jump(_MONTH.end_ns - TODAY_NS + 2 * DAY_NS)
+        self._do(cluster, self._check_lines(cluster.auditor.client))
+
+    async def _check_lines(self, client: AsyncClient) -> None:
+        await client.close_bills(_MONTH_NAME, timeout=TIMEOUT_S)
+        for code, (agg, counting) in self._of_months.items():
+            self.adjustments += len(await client.adjustments.list(code, timeout=TIMEOUT_S))
+            found = [await self._adjusted_line(client, account, code) for account in self._accounts]
+            possible = [
+                [
+                    total_of(agg, [one.event for one in counting if payer_of(one) == account]) or 0
+                    for account in self._accounts
+                ]
+                for payer_of in self._possible_payers()
+            ]
+            if found not in possible:
+                raise SimulationError(f"FIX-2: the month's {code}: {found}, and none of {possible}")
+
+    def _possible_payers(self) -> list[Callable[[Usage], Any]]:
+        """Return the ways in which events may be divided among the accounts' bills."""
+        return [lambda usage: usage.account]
+
+    async def _adjusted_line(self, client: AsyncClient, account: Any, code: str) -> Any:
+        """Return the month's line of a metric, plus its adjustments."""
+        bill = await client.bill(account, _MONTH_NAME, timeout=TIMEOUT_S)
+        adjustments = await client.adjustments.list(code, account=account, timeout=TIMEOUT_S)
+        lines = [line.total or 0 for line in bill.usage if line.metric_code == code]
+        return sum(lines) + sum(one.change.difference for one in adjustments)
 
     async def _check_reads(
         self, client: AsyncClient, code: str, agg: AggType, events: dict[Any, list[Event]]

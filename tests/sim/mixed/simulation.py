@@ -9,11 +9,13 @@ MIX-2  a finished erasure has left the account's name and properties in no file
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from tallymark import AggType, AsyncClient, Event
+from tallymark import AggType, AsyncClient, Event, Period
 
 from ..calls.simulation import Options
 from ..corrections.model import Fix, Usage, counted, total_of
@@ -94,7 +96,8 @@ class MixedSimulation(CorrectionSimulation):
         self._is_joined = any(join.is_joined for join in joins)
         await super()._check(client, steps)
         for code, agg in METRICS.items():
-            await self._check_leaver(client, code, agg)
+            if code not in self._of_months:
+                await self._check_leaver(client, code, agg)
         while not (await client.accounts.erasure(self._leaver, timeout=TIMEOUT_S)).is_finished:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         if places := files_with(_WORD.encode(), store_files(self.cluster)):
@@ -108,18 +111,45 @@ class MixedSimulation(CorrectionSimulation):
             + sum(one.change.difference for one in adjustments if one.change.period == day)
             for day in DAYS
         ]
-        possible = []
-        for count in range(max(self._steps_at_start[code] - 1, 0), self._steps_at_end[code] + 1):
-            events = [one.event for one in counted(self._leaver_usage[code], self.steps[code][:count])]
-            possible.append(
-                [
-                    total_of(agg, [event for event in events if day.start_ns <= event.timestamp < day.end_ns])
-                    or 0
-                    for day in DAYS
-                ]
-            )
+        possible = [
+            [
+                total_of(agg, [event for event in events if day.start_ns <= event.timestamp < day.end_ns])
+                or 0
+                for day in DAYS
+            ]
+            for events in self._leavers_events(code)
+        ]
         if found not in possible:
             raise SimulationError(f"MIX-1: {code} of the erased account: {found}, and none of {possible}")
+
+    def _leavers_events(self, code: str) -> list[list[Event]]:
+        """Return the erased account's events that count, after each number of steps that may have come before the erasure."""
+        counts = range(max(self._steps_at_start[code] - 1, 0), self._steps_at_end[code] + 1)
+        return [
+            [one.event for one in counted(self._leaver_usage[code], self.steps[code][:count])]
+            for count in counts
+        ]
+
+    async def _check_lines(self, client: AsyncClient) -> None:
+        await super()._check_lines(client)
+        for code in sorted(METRICS.keys() & self._of_months.keys()):
+            found = await self._adjusted_line(client, self._leaver, code)
+            possible = [total_of(METRICS[code], events) or 0 for events in self._leavers_events(code)]
+            if found not in possible:
+                raise SimulationError(
+                    f"MIX-1: the month's {code} of the erased account: {found}, and none of {possible}"
+                )
+
+    def _possible_payers(self) -> list[Callable[[Usage], Any]]:
+        """Today is joined if the accounts are. Yesterday may have been sealed while they were joined, or while they weren't."""
+        stays, joined = self._accounts[:2]
+
+        def payer_of(usage: Usage, days: list[Period]) -> Any:
+            is_moved = any(day.start_ns <= usage.event.timestamp < day.end_ns for day in days)
+            return stays if is_moved and usage.account == joined else usage.account
+
+        today = [DAYS[2]] * self._is_joined
+        return [partial(payer_of, days=days) for days in (today, [DAYS[1], *today])]
 
     async def _check_reads(
         self, client: AsyncClient, code: str, agg: AggType, events: dict[Any, list[Event]]
