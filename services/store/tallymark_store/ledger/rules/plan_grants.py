@@ -8,7 +8,9 @@ rollover. After a trial or a pause, another grant **resumes** the paid one.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -73,7 +75,8 @@ class PlanGrant(NamedTuple):
     every: int  # as in GRANT
     starts_ns: int
     expires_ns: int
-    earlier: list[Period]  # the terms of the group's earlier grants with the same window length
+    # When the group's earlier grants with the same window length were in force; of days and months only the last one.
+    earlier: list[Period]
     steps: list[tuple[int, Phase, Included]]  # each from an instant on
     cycles: Sequence[Cycle] = ()  # of its months or years, from those of the grant that it resumes on
     fixed_term: Period | None = None  # of a trial or a contract, whose remainder joins the window before
@@ -190,8 +193,13 @@ def _begun_by(
     """Return a grant without steps."""
     is_add_on = plans[phase.plan, phase.version].record.plan.kind == "add_on"
     every = _CODES[included.every] + EVERY_ADD_ON * is_add_on
-    alike = [one for one in before if one.trial_starts_ns == phase.trial_starts_ns]
-    earlier = [Period(one.starts_ns, one.expires_ns) for one in alike if one.every == every]
+    alike = partial(_alike, before, phase.trial_starts_ns)
+    earlier: list[Period] = []
+    if (last := next((one for one in alike() if one.every == every), None)) is not None:
+        earlier = [
+            *last.earlier * (included.every in {"year", None}),
+            Period(last.starts_ns, last.expires_ns),
+        ]
     follows_default = not (phase.trial_starts_ns or phase.anchor_ns or follows_trial)
     return PlanGrant(
         -2 - phase.number,
@@ -202,8 +210,14 @@ def _begun_by(
         earlier,
         [],
         trial_starts_ns=phase.trial_starts_ns,
-        may_inherit=follows_default or bool(alike),
+        may_inherit=follows_default or any(alike()),
     )
+
+
+def _alike(before: list[PlanGrant], trial_starts_ns: int) -> Iterator[PlanGrant]:
+    """Yield the grants of one trial, or the paid grants, the last one first."""
+    recent = takewhile(lambda one: one.starts_ns >= trial_starts_ns, reversed(before))
+    return (one for one in recent if one.trial_starts_ns == trial_starts_ns)
 
 
 def _resuming(grant: PlanGrant, suspended: PlanGrant) -> PlanGrant:
