@@ -456,3 +456,13 @@ async def test_bills_follow_the_first_payment_and_an_upgrade_keeps_a_prepaid_yea
         await shop.use("converts", 5)
         lines = [(one.term, one.features[0].over) for one in (await shop.bill("converts")).plans]
         assert lines == [("month", 30), ("year", 5)]
+
+
+async def test_a_plan_that_brings_a_feature_joins_the_subscriptions_running_month(business):
+    async with business("03-18 05:00", Plan("bare", {}), Plan("pro", {"api": Allowance(100)})) as shop:
+        await shop.subscribe("acme", "bare", anchor=at("03-18 05:00"))
+        await shop.subscribe("acme", "pro", anchor=at("03-19 22:00"))
+        await shop.use("acme", 100)
+        await shop.move_to("03-20 00:00")
+        found = await shop.entitlement("acme", "api")
+        assert (found.left, found.resets_at) == (0, at("04-19 22:00"))

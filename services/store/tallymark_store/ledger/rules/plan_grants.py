@@ -105,6 +105,8 @@ class PlanGrant(NamedTuple):
         """
         if earlier.trial_starts_ns != self.trial_starts_ns:
             return False
+        if self.cycles[:1] == earlier.cycles[:1]:  # of the same subscription
+            return True
         former_ns = earlier.cycles[-1].anchor_ns if earlier.cycles else 0
         return not self.cycles or self.cycles[0].anchor_ns in {0, former_ns}
 
@@ -153,6 +155,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
     last: Included | None = None  # of the phase before
     suspended: PlanGrant | None = None
     follows_trial = False
+    months: Sequence[Cycle] = ()  # of the paid subscription, also while its plan lacks the feature
     for phase in timeline:
         included = included_by(phase, plans, uid)
         if included is not None and phase.trial_starts_ns:
@@ -167,12 +170,15 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
                 grant = _begun_by(group, phase, included, plans, found, follows_trial=follows_trial)
                 if suspended is not None and not grant.is_trial and suspended.every == grant.every:
                     grant = _resuming(grant, suspended)
+                elif included.every == "month" and not grant.is_trial:
+                    grant = grant._replace(cycles=months)
                 found.append(_with_phase(grant, phase, included))
         if suspended is not None and suspended.is_suspended and phase.paid is not None:
             position = found.index(suspended)
             suspended = found[position] = _following_anchor(suspended, phase.paid)
         if phase.paid is None or phase.paid is phase:
             suspended = None
+        months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, bool(phase.trial_starts_ns)
     return found
 

@@ -93,7 +93,9 @@ class Periods:
         """Return the period in which a later cycle begins: a new one, or the running one with another end."""
         change_ns = cycle.from_ns
         running, anchored = self.at(change_ns - 1), rule(change_ns)
-        began_ns = min(running.start_ns, self.whole_at(change_ns - 1).start_ns)
+        began_ns = running.start_ns
+        if not self.cycles[-1].anchor_ns:  # a short first month stands for a term that began earlier
+            began_ns = min(began_ns, self.whole_at(change_ns - 1).start_ns)
         has_just_renewed = began_ns + REMAINDER_NS <= anchored.start_ns > change_ns - REMAINDER_NS
         follows_an_end = running.end_ns == change_ns <= anchored.end_ns - REMAINDER_NS
         if cycle.restarts or has_just_renewed or follows_an_end:
