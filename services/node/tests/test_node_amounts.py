@@ -28,7 +28,9 @@ from tallymark import (
     Reason,
 )
 from tallymark_node.cli.archived_usage import differences_from_archive
+from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import UTC
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.single_changes import levels
 
@@ -128,24 +130,26 @@ def test_an_average_is_divided_once(client, create, code, tally, api, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("kind", "before", "after"), [(AggType.MIN, 1, 4), (AggType.AVERAGE, 4, Decimal("5.5"))]
+    ("kind", "before", "after", "of_month"),
+    [(AggType.MIN, 1, 4, 1), (AggType.AVERAGE, 4, Decimal("5.5"), Decimal("4.6"))],
 )
-def test_minima_and_averages_are_corrected_and_adjusted(client, create, code, kind, before, after):
-    schema = create(kind)
+def test_minima_and_averages_are_corrected_and_adjusted(client, create, code, kind, before, after, of_month):
+    """The adjustment is that of the month's line, which has both days."""
+    schema, first = create(kind), (month_of(START - 62 * DAY, UTC).start_ns - START) // DAY
     client.ingest(
         [
-            Event(1, code, value, START + number * DAY, id=f"{number} {value}")
+            Event(1, code, value, START + (first + number) * DAY, id=f"{number} {value}")
             for number in (0, 1)
             for value in (1, 4, 7)
         ]
     )
     client.void(1, code, id="1 1")
-    assert totals(client, 1, code, range(2)) == [before, after]
+    assert totals(client, 1, code, (first, first + 1)) == [before, after]
     seal_before(client, code, 1)
-    client.corrections.apply(client.corrections.preview(code, day(0), id_prefix="0 1").terms, "fix")
+    client.corrections.apply(client.corrections.preview(code, day(first), id_prefix="0 1").terms, "fix")
     [adjustment] = client.adjustments.list(code)
-    assert adjustment.change.difference == (after - before) * 10**schema.total_decimals
-    assert client.statement(1, code, day(0)).total == before * 10**schema.total_decimals
+    assert adjustment.change.difference == (after - of_month) * 10**schema.total_decimals
+    assert client.statement(1, code, day(first)).total == before * 10**schema.total_decimals
 
 
 def test_the_average_of_joined_accounts_is_that_of_all_their_events(client, create, code):

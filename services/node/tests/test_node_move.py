@@ -242,8 +242,10 @@ async def answers(client: AsyncClient) -> dict[object, object]:
         # A step of a correction nets overage otherwise where it has fewer accounts.
         overage = [one for one in events if one.metric_code.startswith("tallymark.overage.")]
         found[account, "overage"] = sum(one.value for one in overage)
+        withheld = [one for one in events if one.metric_code.startswith("tallymark.alerts.") and one.value]
+        found[account, "withheld"] = sum(one.value for one in withheld)
         found[account, "events"] = sorted(
-            (one.metric_code, str(one.value), one.account) for one in events if one not in overage
+            (one.metric_code, str(one.value), one.account) for one in events if one not in overage + withheld
         )
         alerts = await client.list_alerts(account, since={})
         found[account, "alerts"] = sorted(
