@@ -84,13 +84,13 @@ class Pool:
         self._paid = phase
 
     def _usage_that_stays(self, phase: Phase, before: Phase) -> int:
-        """Return what is used of a window when an allowance begins in it. Another anchor means another payment."""
+        """Return what is used of a window when an allowance begins in it. After a cancellation, another anchor means another payment."""
         window, anchor = phase.window, phase.paid.anchor
         start = anchor.span(phase.starts)[0] if anchor else window.starts
         used = sum(
             amount
             for since, one, amount in self._uses
-            if since >= start and anchor in {None, one.paid.anchor}
+            if one.window is window or (since >= start and anchor in {None, one.paid.anchor})
         )
         return used if anchor or before.trial else used + self._default_use(window, phase.starts)
 
