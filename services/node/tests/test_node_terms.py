@@ -466,3 +466,13 @@ async def test_a_plan_that_brings_a_feature_joins_the_subscriptions_running_mont
         await shop.move_to("03-20 00:00")
         found = await shop.entitlement("acme", "api")
         assert (found.left, found.resets_at) == (0, at("04-19 22:00"))
+
+
+async def test_the_free_allowance_of_a_pause_uses_up_nothing_that_was_paid_for(business):
+    plans = Plan("free", {"api": Allowance(20)}, default=True), Plan("pro", {"api": Allowance(100)})
+    async with business("03-10 14:00", *plans) as shop:
+        await shop.accounts.set_billing("acme", day=10, time_zone="UTC")
+        await shop.subscribe("acme", "pro"), await shop.pause("acme")
+        await shop.use("acme", 16)
+        await shop.resume("acme")
+        assert await shop.left("acme") == 100

@@ -98,6 +98,10 @@ class AccountGrants:
         self._beginning = ledger.versions.beginnings[place]
         self.sources = [*self._grants(), *self._plan_grants(), self._default()]
         self._by_offset = {source.offset: source for source in self.sources}
+        resumed = (self._by_offset[one.plan.resumes] for one in self.sources if one.plan and one.plan.resumes)
+        self._unopened = sorted(
+            resumed, key=lambda one: -one.starts_ns
+        )  # suspended grants, the next one last
         starts = [source.starts_ns for source in self.sources[:-1]]
         self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
         instants = {self.applies_ns, *starts}
@@ -204,6 +208,10 @@ class AccountGrants:
 
     def counter(self, source: Source, time_ns: int) -> Counter:
         """Return a source's window that has an instant. For the default allowance, instants have to rise across a change of `every`."""
+        # What the default allowance covers in a pause must not count as usage from before the paused grant.
+        while source.offset == DEFAULT and self._unopened and self._unopened[-1].starts_ns <= time_ns:
+            suspended = self._unopened.pop()
+            self.counter(suspended, suspended.starts_ns)
         if source.offset == DEFAULT and source.rule != (
             rule := self._windows_at(source, time_ns).default.rule
         ):

@@ -327,7 +327,10 @@ class Derivation:
         if trial.start.continues:
             self._paid = replace(trial, trial_starts_ns=0)
             self._scheduled = [
-                one._replace(has_named_paid=_names(one.fact, trial)) for one in self._scheduled
+                one._replace(has_named_paid=_names(one.fact, trial))
+                if isinstance(one.fact, Cancellation)
+                else one
+                for one in self._scheduled
             ]
             self._first_month = "prorated" if trial.start.first_month == "prorated" else self._first_month
 
