@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_store.ledger.rules.phases import Phase, Timeline, phases_before, phases_from
-from tallymark_store.ledger.rules.terms import MONTH, Calendar, Cycle, Periods, with_cycle, with_remainder
+from tallymark_store.ledger.rules.phases import Timeline, phases_before, phases_from
+from tallymark_store.ledger.rules.terms import (
+    MONTH,
+    Calendar,
+    Periods,
+    paid_phases,
+    periods_of,
+    with_cycle,
+    with_remainder,
+)
 
 
 class PlanMonth(NamedTuple):
@@ -36,16 +43,9 @@ def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth
 
 
 def _paid_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> Period:
-    paid: list[Phase] = []
-    for phase in reversed(phases_before(timeline, now_ns + 1)):
-        if phase.paid is None:
-            break
-        paid.append(phase.paid)
-    cycles: Sequence[Cycle] = ()
-    for phase in reversed(paid):
-        cycles = with_cycle(cycles, phase, MONTH)
-    months = Periods(calendar, MONTH, cycles)
+    paid = paid_phases(timeline, now_ns)
+    months = periods_of(paid, calendar, MONTH)
     end = next((phase for phase in phases_from(timeline, now_ns) if not phase.plan), None)
     if end is None or not end.is_contract_end:
         return months.at(now_ns)
-    return with_remainder(months, now_ns, Period(paid[-1].start_ns, end.start_ns))
+    return with_remainder(months, now_ns, Period(paid[0].start_ns, end.start_ns))

@@ -14,7 +14,7 @@ from tallymark_protocol.periods.account_months import AccountMonths
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
-from tallymark_store.ledger.rules.phases import Phase, Timeline, phases_before
+from tallymark_store.ledger.rules.phases import Phase, Timeline, phase_at, phases_before
 
 REMAINDER_NS: Final = 3 * DAY_NS  # a shorter time is too short for an allowance that nobody has paid for
 MONTH: Final = 1  # the lengths of periods, in months
@@ -173,18 +173,30 @@ def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[C
     return cycles if is_same else [*cycles, cycle]
 
 
-def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: bool = False) -> int:
-    """Return the end of the term, or of the paid month, that has an instant. Without a subscription it is the account's month."""
-    phases, paid = phases_before(timeline, time_ns + 1), []
-    if phases and phases[-1].trial_ends_ns and not of_month:
-        return phases[-1].trial_ends_ns
-    for phase in reversed(phases):
+def paid_phases(timeline: Timeline, time_ns: int) -> list[Phase]:
+    """Return the phases of the paid subscription of an instant, up to that instant. Suspended phases count too."""
+    paid = []
+    for phase in reversed(phases_before(timeline, time_ns + 1)):
         if phase.paid is None:
             break
         paid.append(phase.paid)
-    length = YEAR if paid and paid[0].years_ns and not of_month else MONTH
+    return paid[::-1]
+
+
+def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Periods:
+    """Return the months, or the yearly terms, of a paid subscription. Without phases they are the account's months."""
     cycles: Sequence[Cycle] = ()
-    for phase in reversed(paid):
+    for phase in paid:
         if length == MONTH or phase.years_ns:
             cycles = with_cycle(cycles, phase, length)
-    return Periods(calendar, length, cycles or [Cycle(0, 0)]).paid_until(time_ns)
+    return Periods(calendar, length, cycles or [Cycle(0, 0)])
+
+
+def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: bool = False) -> int:
+    """Return the end of the term, or of the paid month, that has an instant. Without a subscription it is the account's month."""
+    current = phase_at(timeline, time_ns)
+    if current is not None and current.trial_ends_ns and not of_month:
+        return current.trial_ends_ns
+    paid = paid_phases(timeline, time_ns)
+    length = YEAR if paid and paid[-1].years_ns and not of_month else MONTH
+    return periods_of(paid, calendar, length).paid_until(time_ns)

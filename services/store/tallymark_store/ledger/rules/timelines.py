@@ -71,15 +71,8 @@ class _Scheduled(NamedTuple):
     has_named_paid: bool = False  # whether it has named the paid plan when it was announced
 
 
-def timeline_of(facts: Iterable[Fact], context: Context, known: Timeline = (), from_ns: int = 0) -> Timeline:
-    """Return the timeline that follows from some facts. Its phases before `from_ns` are those of `known`."""
-    derivation = Derivation(facts, context, known, from_ns)
-    derivation.run_until(TIME_END_NS)
-    return derivation.phases
-
-
 class Derivation:
-    """A subscription while time moves through its facts. The arguments are those of `timeline_of`.
+    """A subscription while time moves through its facts. Its phases before `from_ns` are those of `known`.
 
     Attributes:
         phases: so far. New ones have no number.
