@@ -219,7 +219,7 @@ class Customers:
         return [one.customer for one in self._links.of(account)] or [customer]
 
     def _belongs(self, subscription: Subscription, account: int) -> bool:
-        """Return whether a subscription counts for an account. One that gives no plan needs no link."""
+        """Return whether a subscription counts for an account. A subscription that gives no plan needs no link."""
         linked = self._links.subscriptions_of(subscription.customer)
         return (
             linked[subscription.id] == account

@@ -133,7 +133,7 @@ def _steps_between(had: Terms | None, wanted: Terms, time_s: int | None, rules: 
 
 
 def _restated(wanted: Terms, time_s: int | None, rules: Rules, action: Action = "subscribe") -> list[Step]:
-    """Return the steps that state all terms anew. `subscribe` withdraws what is scheduled, and ends a pause."""
+    """Return the steps that state all terms again. `subscribe` withdraws what is scheduled, and ends a pause."""
     steps = [Step(action, wanted._replace(cycle=None) if _awaits_anchor(wanted, rules) else wanted, time_s)]
     return [*steps, Step("pause", wanted, time_s)] if wanted.is_paused else steps
 

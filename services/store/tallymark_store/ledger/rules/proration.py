@@ -68,7 +68,7 @@ def _last_paid(earlier: Timeline) -> Phase:
 
 
 def _is_part(earlier: Timeline, phase: Phase, window: Period) -> bool:
-    """Return whether a short window counts as a part of a month. One that has begun with a whole allowance doesn't."""
+    """Return whether a short window counts as a part of a month. A window that has begun with a whole allowance doesn't."""
     first = phase
     for one in reversed(earlier):
         if one.paid is None or first.start_ns <= window.start_ns:
