@@ -299,6 +299,29 @@ async def test_a_first_term_is_prorated(business):
         assert [await shop.left(one) for one in accounts] == [300] * 4
 
 
+async def test_a_prorated_second_product_keeps_no_default_allowance_that_the_first_has_replaced(business):
+    amounts = {"free": 60, "app": 100, "voice": 300}
+    plans = [
+        Plan(
+            code,
+            {"api": Allowance(amount)},
+            group="voice" if code == "voice" else "main",
+            default=code == "free",
+        )
+        for code, amount in amounts.items()
+    ]
+    async with business("04-01 00:00", *plans) as shop:
+        for account in (accounts := ["paying", "free", "late", "left"]):
+            await shop.accounts.set_billing(account, day=1, time_zone="UTC")
+        await shop.subscribe("paying", "app"), await shop.subscribe("left", "app")
+        await shop.move_to("04-20 00:00")
+        for account in accounts:
+            await shop.subscribe(account, "voice", when=at("04-16"), first_month="prorated")
+        await shop.subscribe("late", "app", when=at("04-02"))
+        await shop.cancel("left", "app", when=at("04-10"))
+        assert [await shop.left(one) for one in accounts] == [100 + 150, 30 + 150] * 2
+
+
 async def test_a_seat_changes_only_the_seats(business):
     async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
         await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)

@@ -251,7 +251,10 @@ class Replay:
                 group: Pool(phases, facts.months(account).zone)
                 if group == ADD_ON
                 else Pool(
-                    phases, facts.months(account).zone, facts.default_at, partial(self._default_use, account)
+                    phases,
+                    facts.months(account).zone,
+                    partial(self._replaced_default, account, group),
+                    partial(self._default_use, account),
                 )
                 for group, phases in facts.timelines(account).items()
             }
@@ -270,6 +273,12 @@ class Replay:
             and not any(one and one.amount is not None for one in bases)
             and not any(self._grants[one].every for one in self._own_grants(account, time))
         )
+
+    def _replaced_default(self, account: str, group: str, time: dt.datetime) -> int:
+        """Return the default allowance that a plan replaces: none, if another product has replaced it."""
+        timelines = self._facts.timelines(account).items()
+        others = [phase_at(one, time - TICK).terms for name, one in timelines if name not in {group, ADD_ON}]
+        return 0 if any(one and one.amount is not None for one in others) else self._facts.default_at(time)
 
     def _default_use(self, account: str, window: Window, time: dt.datetime) -> int:
         own = (one for one in self.drawn if (one.account, one.source) == (account, None))

@@ -285,8 +285,8 @@ class SubscriptionCalls:
             at_ns = next_microsecond(now_ns)
             for account in accounts:
                 if found := Schedule(ledger, account, plans, at_ns).migrate(step, group):
-                    (at_once if found[1].from_ns == at_ns else scheduled)[found[0]] += 1
-                    changes.append(found[1])
+                    (at_once if found[1][0].from_ns == at_ns else scheduled)[found[0]] += 1
+                    changes += found[1]
             if not step.is_preview:
                 self._write(partition, record, changes, None, now_ns)
             cursor += len(accounts)

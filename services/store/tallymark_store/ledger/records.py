@@ -13,7 +13,7 @@ from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.ledger.rules.facts import Fact
-from tallymark_store.ledger.rules.phases import Phase, Word
+from tallymark_store.ledger.rules.phases import Phase, Timeline, Word, phases_before
 from tallymark_store.ledger.rules.rollover import Carried
 
 
@@ -126,6 +126,10 @@ class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     from_ns: Word
     phases: list[Phase]
     facts: list[Fact] = []
+
+    def applied_to(self, timeline: Timeline) -> Timeline:
+        """Return the group's timeline after the change."""
+        return [*phases_before(timeline, self.from_ns), *self.phases]
 
 
 class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final, get_args
 
 from msgspec.structs import astuple, replace
@@ -51,12 +52,14 @@ from tallymark_store.ledger.rules.phases import (
     NO_PLAN,
     Phase,
     Timeline,
+    Timelines,
     phase_at,
     phases_from,
     settings_of,
     started_ns,
 )
 from tallymark_store.ledger.rules.plan_grants import Included, Plans
+from tallymark_store.ledger.rules.proration import prorated_after, replaces_default
 from tallymark_store.ledger.rules.terms import Calendar, term_end
 from tallymark_store.ledger.rules.timelines import Context, Derivation
 from tallymark_store.ledger.subscriptions import version_of
@@ -232,7 +235,7 @@ class Schedule:
             )
         return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
 
-    def migrate(self, step: MigrationStep, group: str) -> tuple[int, TimelineChange] | None:
+    def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
         """Move the account to a version of its plan. Also return the former version."""
         migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
         covered = (one for one in self._from_now(group) if migration.covers(one.plan, one.version))
@@ -243,7 +246,7 @@ class Schedule:
         waits = step.when is None and self._is_downgrade(first, replace(first, version=step.version))
         head = self._head(group, self._due(step.when, waits=waits), step.plan)
         changes = self.changes({group: [Migration(*head, step.version, step.from_version)]})
-        return (first.version, changes[0]) if changes and changes[0].from_ns < TIME_END_NS else None
+        return (first.version, changes) if changes and changes[0].from_ns < TIME_END_NS else None
 
     def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
         """Return the facts by which the subscriptions of all groups but one keep their months from an instant on."""
@@ -339,11 +342,15 @@ class Schedule:
     def changes(self, new: NewFacts, months: AccountMonths | None = None) -> list[TimelineChange]:
         """Return the changes for the facts of one call. `months` are the account's, if the call changes its billing day."""
         calendar = self.calendar if months is None else self.calendar._replace(months=months)
-        number, found = self._ledger.subscriptions.next_number(self._account), []
-        for group, facts in new.items():
-            if (change := self._change(group, facts, calendar, number)) is not None:
-                number += len(change.phases)
-                found.append(change)
+        found = self._changes(new, calendar, self._timelines, {})
+        timelines = {
+            **self._timelines,
+            **{one.group: one.applied_to(self.timeline(one.group)) for one in found},
+        }
+        if found and (prorated := prorated_after(timelines, min(one.from_ns for one in found))):
+            found = self._changes(
+                new | {one: new.get(one, []) for one in prorated}, calendar, timelines, prorated
+            )
         if len({*self._timelines, *(one.group for one in found)} - {ALL_GROUPS}) > limits.SUBSCRIPTIONS_MAX:
             raise InvalidRequestError(
                 f"an account subscribes in at most {limits.SUBSCRIPTIONS_MAX} groups of plans"
@@ -359,11 +366,27 @@ class Schedule:
         timelines = self._timelines.items()
         return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
-    def _change(self, group: str, new: list[Fact], calendar: Calendar, number: int) -> TimelineChange | None:
+    def _changes(
+        self, new: NewFacts, calendar: Calendar, timelines: Timelines, derived_ns: Mapping[str, int]
+    ) -> list[TimelineChange]:
+        """Return the changes of some groups. `derived_ns` has the instants from which some are derived again in any case."""
+        number, found = self._ledger.subscriptions.next_number(self._account), []
+        for group, facts in new.items():
+            others = [one for name, one in timelines.items() if name != group]
+            context = Context(self._plans, calendar, partial(self._default_at, others))
+            change = self._change(group, facts, context, number, derived_ns.get(group, self.now_ns))
+            if change is not None:
+                number += len(change.phases)
+                found.append(change)
+        return found
+
+    def _change(
+        self, group: str, new: list[Fact], context: Context, number: int, derived_ns: int
+    ) -> TimelineChange | None:
         """Return what some facts change in a group; None if the call that has made them is a repeat."""
         old, known = self.timeline(group), self._facts(group)
         from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
-        derivation = Derivation([*known, *new], self._context(calendar), old, from_ns)
+        derivation = Derivation([*known, *new], context, old, min(from_ns, derived_ns))
         derivation.run_until(self.now_ns)
         before = derivation.scheduled()
         derivation.run_until(self.now_ns + 1)
@@ -405,12 +428,13 @@ class Schedule:
             return facts_of(timeline, self.now_ns - 1, self.calendar.month_at(self.now_ns).end_ns)
         return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
 
-    def _context(self, calendar: Calendar) -> Context:
-        return Context(self._plans, calendar, self._default_at)
-
-    def _default_at(self, uid: int, time_ns: int) -> Included | None:
+    def _default_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
+        """Return the default allowance that a plan replaces at an instant, unless a plan of another group has replaced it."""
         place = self._ledger.place_of(uid)
-        if place not in self._ledger.versions.beginnings:
+        is_replaced = any(
+            replaces_default(phase_at(one, time_ns - 1) or NO_PLAN, self._plans, uid) for one in others
+        )
+        if is_replaced or place not in self._ledger.versions.beginnings:
             return None
         amount, every, overage_max = DefaultAllowance.of(self._ledger.versions.allowance_at(place, time_ns))
         return None if amount == NOTHING else Included(every, amount, overage_max, None, None)

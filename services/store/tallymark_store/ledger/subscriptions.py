@@ -17,7 +17,6 @@ from tallymark_store.ledger.rules.phases import (
     PlanVersion,
     Timeline,
     Timelines,
-    phases_before,
 )
 
 _NONE: Final[Timelines] = {}
@@ -97,7 +96,7 @@ class Subscriptions:
         if change.facts:
             known = self.facts_of(change.account, change.group)
             self._facts[change.account] = {**(facts or {}), change.group: [*known, *change.facts]}
-        timeline = [*phases_before(former.get(change.group, ()), change.from_ns), *change.phases]
+        timeline = change.applied_to(former.get(change.group, ()))
         self._timelines[change.account] = {**former, change.group: timeline}
 
     def settle(self, end_offset: int) -> None:

@@ -70,7 +70,7 @@ class Account:
             case SubscriptionWithdraw():
                 changes = schedule.changes(schedule.withdraw(call))
             case MigrationStep():
-                changes = schedule.migrate(call, "")[1:]
+                changes = schedule.migrate(call, "")[1]
             case _:
                 changes = schedule.changes(schedule.pause(call, record))
         for change in changes:

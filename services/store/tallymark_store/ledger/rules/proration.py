@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
-from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timelines, phases_from
 from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Periods
 
@@ -39,11 +39,7 @@ def prorated_amounts(
         window = periods[length].at(phase.start_ns)
         if window.start_ns == phase.start_ns or phase.restarts:
             had = None
-        elif (
-            had is None
-            and not phase.anchor_ns
-            and plans[phase.plan, phase.version].record.plan.kind == "base"
-        ):
+        elif had is None and not phase.anchor_ns and replaces_default(phase, plans, uid):
             had = default_at(uid, phase.start_ns)
         former = had.amount if had is not None and had.every == gets.every and had.amount != UNLIMITED else 0
         base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
@@ -56,6 +52,21 @@ def prorated_amounts(
             found[uid] = min(max((former if base is None else base) + more, 0), limits.VALUE_MAX)
         elif base is not None and gets.amount == former:
             found[uid] = base
+    return found
+
+
+def replaces_default(phase: Phase, plans: Plans, uid: int) -> bool:
+    """Return whether a phase's allowance takes the place of a feature's default allowance."""
+    return uid in features_of(phase, plans) and plans[phase.plan, phase.version].record.plan.kind == "base"
+
+
+def prorated_after(timelines: Timelines, time_ns: int) -> dict[str, int]:
+    """Return by group the start of the first phase after an instant whose proration may depend on another group."""
+    found: dict[str, int] = {}
+    for group, timeline in timelines.items() if len(timelines) > 1 else ():
+        for phase in phases_from(timeline, time_ns):
+            if phase.prorated and phase.is_derived and not phase.anchor_ns and phase.start_ns > time_ns:
+                found.setdefault(group, phase.start_ns)
     return found
 
 
