@@ -2,6 +2,8 @@
 
 - Usage is judged by the subscription that Stripe had in its second.
 - Each of Stripe's periods has one allowance. A change of plan or seats inside the period changes its size, and keeps its usage.
+- A first period that ends at a chosen anchor has the share of the allowance that its time is of a whole period. A change inside
+  it adds the difference for the time that is left. Both are rounded down.
 - Usage beyond the allowance is due if the plan has a metered price for it, and the period is no trial.
 - Without a subscription that is `trialing`, `active` or `past_due`, nothing is allowed, and nothing is due.
 
@@ -17,6 +19,8 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
+
+from tallymark_node.stand_in.cycles import month_after
 
 from .price_list import OFFERS, PRODUCTS, plan_of
 
@@ -44,10 +48,16 @@ class State(NamedTuple):
     period: Period
     period_end_s: int
     metered_item: str  # its id; "" for none
+    prorated: dict[str, int] | None = None  # the allowances of a short first period, by feature
+
+    def whole(self, feature: str) -> int:
+        offer = OFFERS[self.plan]
+        return offer.amounts[feature] * (self.seats if offer.per_seat else 1)
 
     def allowance(self, feature: str) -> int:
-        offer = OFFERS[self.plan]
-        return offer.amounts[feature] * (self.seats if offer.per_seat else 1) * (self.status in _ENTITLING)
+        return (self.prorated[feature] if self.prorated else self.whole(feature)) * (
+            self.status in _ENTITLING
+        )
 
     def bills(self, feature: str) -> bool:
         return OFFERS[self.plan].metered == feature and self.status in {"active", "past_due"}
@@ -100,7 +110,11 @@ class Count:
             shortest["current_period_end"],
             metered[0]["id"] if metered else "",
         )
-        self._states[OFFERS[plan].product].append(state)
+        states = self._states[OFFERS[plan].product]
+        if state.status != "trialing" and state.period_end_s == subscription.get("billing_cycle_anchor"):
+            former = states[-1] if states and states[-1].period == period else None
+            state = state._replace(prorated=_prorated(state, former))
+        states.append(state)
         return state
 
     def has_had(self, feature: str) -> bool:
@@ -211,6 +225,17 @@ class Count:
         if totals["due"] != totals["invoiced"] + totals["listed"]:
             periods = {shown(one.start_s): (due[one], billed[one]) for one in disturbed}
             yield f"{feature} in all: {totals}; due and invoiced in the disturbed periods: {periods}"
+
+
+def _prorated(state: State, former: State | None) -> dict[str, int]:
+    """Return the allowances of a short first period, given the state before in that period."""
+    offer, end_s = OFFERS[state.plan], state.period_end_s
+    whole_s = end_s - month_after(end_s, -12 if offer.every == "year" else -1)
+    found = {}
+    for feature in offer.amounts:
+        had, had_whole = (former.prorated[feature], former.whole(feature)) if former else (0, 0)
+        found[feature] = max(had + (state.whole(feature) - had_whole) * (end_s - state.time_s) // whole_s, 0)
+    return found
 
 
 def _total(found: Iterable[Billed]) -> int:

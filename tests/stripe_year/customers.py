@@ -16,6 +16,7 @@ from .price_list import INTERVALS, OFFERS, licensed_price, metered_price, plan_o
 MONTH_S = 30 * DAY_S
 DECISION_S = 2 * MONTH_S  # the mean time between a customer's decisions
 USE_S = 6 * DAY_S  # the mean time between its events of one product
+PERIOD_MIN_S = 6 * DAY_S  # so that no period begins and ends between two visits of the run
 LADDER = ("starter", "pro", "team")
 
 
@@ -58,6 +59,7 @@ class Customer:
         self._end_s = span.stop
         self._mode = rng.choice(["classic", "flexible"])
         self._shares_price = rng.random() < 0.6
+        self._chooses_anchor = rng.random() < 0.15
         self._appetite = rng.uniform(0.6, 1.8)  # its usage, in allowances
         self._subscriptions: dict[str, Object] = {}  # the latest, by product
         signup_s = span.start + rng.randrange(min(31 * DAY_S, len(span) // 2))
@@ -145,8 +147,14 @@ class Customer:
             self._prices(plan, self._rng.randint(1, 6), interval),
             self._rng.choice([0, 0, 0, 7, 14, 30]),
         )
+        anchor_s = None
+        if self._chooses_anchor:
+            anchor_s = (
+                self._stripe.time_s + trial_days * DAY_S + self._rng.randrange(PERIOD_MIN_S, 28 * DAY_S)
+            )
+            self._actions["short first periods"] += 1
         self._subscriptions[OFFERS[plan].product] = self._stripe.subscribe(
-            self.id, prices, reference=self.account, trial_days=trial_days, mode=self._mode
+            self.id, prices, reference=self.account, trial_days=trial_days, anchor_s=anchor_s, mode=self._mode
         )
         self._actions.update(["trials"] * bool(trial_days) + ["yearly prices"] * (interval == "year"))
 

@@ -31,7 +31,7 @@ async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for
             "periods with overage",
             "webhooks lost",
         ),
-        *("takes allowed", "takes refused", "overage listed"),
+        *("takes allowed", "takes refused", "overage listed", "short first periods"),
     ):
         assert figures[name] >= 100, name
 

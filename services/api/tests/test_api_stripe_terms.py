@@ -4,8 +4,9 @@ import datetime as dt
 import json
 
 import pytest
+from msgspec.structs import replace
 
-from tallymark import InvalidRequestError, Plan
+from tallymark import Allowance, InvalidRequestError, Plan
 from tallymark_api.stripe.objects import AnchorConfig, Page, Price, Recurring, Subscription, SubscriptionItem
 from tallymark_api.stripe.signals import event_in, subjects_of
 from tallymark_api.stripe.terms import Rules, target_of
@@ -74,6 +75,41 @@ def test_a_period_that_a_cancellation_or_a_trial_ends_keeps_the_anchor():
     for cause in ("cancel_at", "trial_end"):
         cut_short = subscription(item(end="2027-02-20"), **{cause: seconds("2027-02-20")})
         assert base(cut_short).cycle == (seconds("2027-01-05"), "month")
+
+
+@pytest.mark.parametrize(
+    ("start", "anchor", "interval", "config", "is_prorated"),
+    [
+        ("2027-02-09", "2027-03-05", "month", None, True),
+        ("2027-02-05", "2027-03-05", "month", None, False),  # the anchor is a whole month ahead
+        ("2027-02-05", "2027-03-05", "year", None, True),
+        ("2027-02-05", "2027-02-05", "month", None, False),
+        ("2027-02-28", "2027-03-31", "month", AnchorConfig(31), False),
+    ],
+)
+def test_only_a_short_first_period_is_prorated(start, anchor, interval, config, is_prorated):
+    first = replace(item(end=anchor, interval=interval), current_period_start=seconds(start))
+    paid = subscription(first, anchor=anchor, billing_cycle_anchor_config=config)
+    trial = replace(paid, status="trialing", trial_end=seconds(start))
+    assert base(paid).is_prorated == base(trial).is_prorated == is_prorated
+    upgraded = Rules(PLANS, True, upgraded_s=seconds(start) + 1)
+    assert not any(one.is_prorated for one in target_of([paid], NOW, upgraded).terms.values())
+
+
+@pytest.mark.parametrize(
+    ("interval", "allowance", "causes"),
+    [
+        ("week", Allowance(100), ["unfit_interval"]),
+        ("day", Allowance(100, every="year"), ["unfit_interval"]),
+        ("week", Allowance(100, every="day"), []),
+        ("week", Allowance(None), []),
+        ("month", Allowance(100), []),
+    ],
+)
+def test_a_weekly_price_of_a_monthly_allowance_is_listed(interval, allowance, causes):
+    rules = Rules({"price_pro": Plan("pro", {"api": allowance})}, keeps_past_due=True)
+    found = target_of([subscription(item(interval=interval))], NOW, rules)
+    assert (len(found.terms), [one.cause for one in found.mismatches]) == (1, causes)
 
 
 def test_a_status_gives_a_plan_or_pauses_it():

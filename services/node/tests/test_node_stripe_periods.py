@@ -76,6 +76,95 @@ async def test_the_last_hours_of_a_cancelled_period_bring_no_allowance(site):
     assert [one[0] for one in await site.lines()] == ["free"]
 
 
+def anchored(text):
+    return {"anchor_s": int(at(text).timestamp())}
+
+
+@pytest.mark.parametrize("has_events", [True, False])
+async def test_a_short_first_period_and_the_changes_in_it_are_prorated(site, has_events):
+    site.stand_in.api.forbidden = () if has_events else ("/v1/events",)
+    made = await site.subscribe({"team": 2}, **anchored("03-24 14:00"))  # 14 of the 28 days from 24 February
+    assert (await site.left(), await resets_at(site)) == (500, period_end(made))
+    await site.use(100)
+    await site.move("03-17 14:00")
+    site.stripe.update(made, {"team": 4})
+    await site.deliver()
+    seats = await site.left()
+    assert seats == 650 or (not has_events and seats == 649)  # which counts from a moment later
+    await site.move("03-21 02:00")
+    site.stripe.update(made, {"price_large": 1}, cancel_at_period_end=True)
+    await site.deliver()
+    upgraded = await site.left()
+    assert upgraded == seats + 750 or (not has_events and upgraded == seats + 749)
+    site.stripe.update(made, cancel_at_period_end=False)
+    for again in (site.deliver, site.compare, site.start):
+        await again()
+        assert await site.left() == upgraded
+    await site.move("03-24 14:01")
+    await site.deliver()
+    assert await site.left() == 8_000
+    await site.move("04-01")
+    site.stripe.update(made, {"team": 20})
+    await site.deliver()
+    assert await site.left() == 10_000
+
+
+@pytest.mark.ci
+async def test_a_few_hours_before_the_anchor_bring_no_months_allowance(site):
+    await site.subscribe({"price_large": 1}, **anchored("03-10 21:00"))  # 7 of 672 hours
+    assert await site.left() == 83
+    assert (await site.client.bill("acme")).period.end == at("03-10 21:00")
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+async def test_a_short_period_after_a_trial_is_prorated(site, is_outage):
+    made = await site.subscribe({"price_small": 1}, trial_days=7, **anchored("03-24 14:00"))
+    assert await site.left() == 1_000
+    await site.start(follows=not is_outage)
+    for day, seats in ((12, 3), (13, 4)):
+        await site.move(f"03-{day}")
+        site.stripe.update(made, {"team": seats})
+    await site.move("03-17 14:30")
+    for again in (site.start, site.deliver, site.compare):
+        await again()
+        assert (await site.left(), await resets_at(site)) == (500, period_end(made))
+
+
+async def test_seats_that_are_added_in_a_pause_of_a_short_period_are_prorated(site):
+    made = await site.subscribe({"team": 2}, **anchored("03-24 14:00"))
+    for time, prices, status in (
+        ("12", None, "unpaid"),
+        ("13", {"team": 4}, "unpaid"),
+        ("17", None, "active"),
+    ):
+        await site.move(f"03-{time} 14:00")
+        site.stripe.update(made, prices, status=status)
+        await site.deliver()
+    assert await site.left() == 750
+
+
+async def test_a_returning_customers_short_period_is_prorated_and_moves_its_billing_day(site):
+    first = await site.subscribe({"price_small": 1})
+    await site.use(1_000)
+    await site.move("03-12")
+    site.stripe.cancel(first)
+    await site.move("03-17 14:00")
+    made = await site.subscribe({"price_small": 1}, customer=first["customer"], **anchored("03-24 14:00"))
+    for again in (site.compare, site.start):
+        await again()
+        assert (await site.left(), (await site.client.bill("acme")).period.end) == (250, period_end(made))
+
+
+async def test_a_short_first_year_prorates_its_first_month_and_its_yearly_allowance(site):
+    site.stripe.price("price_annual", interval="year")
+    allowances = {"api": Allowance(1_000), "phone": Allowance(3_650, every="year")}
+    await site.client.plans.create(Plan("annual", allowances, stripe_prices=["price_annual"]))
+    await site.subscribe({"price_annual": 1}, **anchored("05-24 14:00"))
+    assert (await site.left(), await site.left(feature="phone")) == (500, 750)
+    await site.move("03-24 14:01")
+    assert (await site.left(), await site.left(feature="phone")) == (1_000, 750)
+
+
 async def test_a_second_product_has_its_own_periods(site):
     first = await site.subscribe({"price_small": 1})
     await site.use(900)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from tallymark_api.stripe.replaced import Ours, Replacements, stranded
 from tallymark_api.stripe.steps import Step, remaining, replayed
 from tallymark_api.stripe.terms import SOURCE, Rules, Target, state_of, target_of
 from tallymark_protocol.definitions.plans import group_of
+from tallymark_protocol.messages import FirstMonth
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 
 if TYPE_CHECKING:
@@ -280,15 +281,22 @@ class Customers:
 
     async def _call(self, account: int, step: Step, when_ns: int | None) -> None:
         client, terms = self._client, step.terms
+        first_month: Literal["whole", "prorated"] = "prorated" if terms.is_prorated else "whole"
         self._check_owner()
         match step.action:
-            case "subscribe" | "restart" | "end_contract":
-                await self._subscribe(account, step, when_ns)
+            case "subscribe" | "end_contract":
+                await self._subscribe(account, step, when_ns, first_month)
+            case "restart":
+                await self._subscribe(account, step, when_ns, "new")  # which moves the billing day
+                if terms.is_prorated:
+                    await self._subscribe(account, step, when_ns, "prorated")
             case "give_back" if step.replaced:
                 await self._give_back(account, step.replaced, when_ns)
             case "seats":
                 when = "now" if when_ns is None else when_ns
-                await client.change_subscription(account, terms.plan, quantity=terms.quantity, when=when)
+                await client.change_subscription(
+                    account, terms.plan, quantity=terms.quantity, when=when, first_month=first_month
+                )
             case "pause":
                 await client.pause(account, terms.plan, when=when_ns)
             case "resume":
@@ -296,7 +304,9 @@ class Customers:
             case "cancel" | "schedule_end":
                 await client.cancel(account, terms.plan, when="now" if when_ns is None else when_ns)
 
-    async def _subscribe(self, account: int, step: Step, when_ns: int | None) -> None:
+    async def _subscribe(
+        self, account: int, step: Step, when_ns: int | None, first_month: FirstMonth
+    ) -> None:
         terms = step.terms
         cycle, trial_end_s = terms.cycle, terms.trial_end_s
         end_s = terms.end_s if step.action == "end_contract" else None
@@ -310,7 +320,7 @@ class Customers:
             anchor=cycle and cycle.anchor_s * SECOND_NS,
             term=cycle and cycle.term,
             time_zone=cycle and "UTC",
-            first_month="new" if step.action == "restart" else "whole",
+            first_month=first_month,
             trial_ends_at=trial_end_s and trial_end_s * SECOND_NS,
             after_trial="continue" if trial_end_s else "end",
             ends_at=end_s and end_s * SECOND_NS,

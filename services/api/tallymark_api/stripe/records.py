@@ -40,6 +40,7 @@ Cause = Literal[
     "no_account",
     "no_customer",
     "unknown_price",
+    "unfit_interval",
     "plan_conflict",
     "not_at_stripe",
     "erased",

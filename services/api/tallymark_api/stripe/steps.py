@@ -64,7 +64,10 @@ def replayed(
         for group, wanted in target.terms.items():
             had = held.get(group)
             if _restarts(had, wanted, time_s) if had else _begins(wanted, change):
-                steps += _restated(wanted, time_s, rules, "restart")
+                # No call both refills a paid term and prorates it.
+                refills = had is not None and had.trial_end_s is None and not wanted.trial_end_s
+                begun = wanted._replace(is_prorated=False) if refills else wanted
+                steps += _restated(begun, time_s, rules, "restart")
             elif had and had.end_s not in {None, wanted.end_s}:
                 steps += _restated(wanted, time_s, rules)  # before the former end takes effect
             else:
@@ -126,6 +129,8 @@ def _steps_between(had: Terms | None, wanted: Terms, time_s: int | None, rules: 
         return [] if wanted.is_paused else [Step("subscribe", wanted, time_s)]
     if _moves(had, wanted, rules) or (had.plan, had.trial_end_s) != (wanted.plan, wanted.trial_end_s):
         return _restated(wanted, time_s, rules)
+    if wanted.is_prorated and had.is_paused and not wanted.is_paused:
+        return _restated(wanted, time_s, rules)  # `resume` doesn't prorate what has changed in the pause
     steps = [Step("seats", wanted, time_s)] if had.quantity != wanted.quantity else []
     if had.is_paused != wanted.is_paused:
         steps.append(Step("pause" if wanted.is_paused else "resume", wanted, time_s))

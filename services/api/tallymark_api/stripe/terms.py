@@ -32,6 +32,12 @@ class Cycle(NamedTuple):
         is_same_month = self.term == "month" or one.month == two.month
         return is_same_month and (one.day, one.time()) == (two.day, two.time())
 
+    def renews_at(self, time_s: int) -> bool:
+        """Return whether a whole period begins at an instant."""
+        anchor, time = _time_of(self.anchor_s), _time_of(time_s)
+        is_same_month = self.term == "month" or anchor.month == time.month
+        return is_same_month and (time.day, time.time()) == (min(anchor.day, _days_in(time)), anchor.time())
+
 
 class Terms(NamedTuple):
     """What an account has in one group of plans."""
@@ -45,6 +51,7 @@ class Terms(NamedTuple):
     # Where the terms come from; None if they were read from the account.
     subscription: Subscription | None = None
     item: SubscriptionItem | None = None
+    is_prorated: bool = False  # whether the paid period, or the one after the trial, is a short first one
 
 
 class Target(NamedTuple):
@@ -124,7 +131,7 @@ def target_of(subscriptions: Sequence[Subscription], time_s: int, rules: Rules) 
                 end_s = subscription.ended_at or end_of(subscription)
                 ended.setdefault(plan.code, end_s if end_s and end_s <= time_s else None)
             else:
-                terms = _terms_of(plan, subscription, item, time_s, is_paused=state == "paused")
+                terms = _terms_of(plan, subscription, item, time_s, rules)
                 first = chosen.setdefault(group_of(plan), terms)
                 if first is not terms and _add_up(first, terms):
                     chosen[group_of(plan)] = _sum_of(first, terms)
@@ -134,7 +141,22 @@ def target_of(subscriptions: Sequence[Subscription], time_s: int, rules: Rules) 
                         Mismatch("plan_conflict", f"{text}: cancel one of them at Stripe", customer)
                     )
     found = {group: terms._replace(quantity=terms.quantity or 1) for group, terms in chosen.items()}
+    others += filter(None, (_unfit_interval(terms, rules) for terms in found.values()))
     return Target(found, ended, bool(unknown), unknown + others)
+
+
+def _unfit_interval(terms: Terms, rules: Rules) -> Mismatch | None:
+    """Return the mismatch of a daily or weekly price whose plan has allowances that outlast a payment."""
+    if terms.cycle or terms.is_paused or not terms.item or not terms.subscription:
+        return None
+    plan = plan_of(terms.item.price, rules.plans)
+    if not plan or not any(one.amount and one.every in {"month", "year"} for one in plan.features.values()):
+        return None
+    text = (
+        f"the price {terms.item.price.id} renews by days or weeks, and the allowances of the plan {plan.code!r} "
+        "by months or years: use a monthly or yearly price, or give the plan daily allowances"
+    )
+    return Mismatch("unfit_interval", text, terms.subscription.customer)
 
 
 def end_of(subscription: Subscription) -> int | None:
@@ -145,18 +167,24 @@ def end_of(subscription: Subscription) -> int | None:
 
 
 def _terms_of(
-    plan: Plan, subscription: Subscription, item: SubscriptionItem, time_s: int, *, is_paused: bool
+    plan: Plan, subscription: Subscription, item: SubscriptionItem, time_s: int, rules: Rules
 ) -> Terms:
     trial_end_s = subscription.trial_end if subscription.status == "trialing" else None
+    cycle, paid_s = _cycle_of(subscription, item), trial_end_s or item.current_period_start
+    # Only the periods before the anchor can be short. One that began before the upgrade keeps its allowance.
+    may_be_short = (
+        rules.upgraded_s <= item.current_period_start and paid_s < subscription.billing_cycle_anchor
+    )
     return Terms(
         plan.code,
         0 if item.price.is_metered else item.quantity or 1,
-        is_paused,
+        state_of(subscription, time_s, rules) == "paused",
         trial_end_s if trial_end_s and trial_end_s > time_s else None,
         end_of(subscription),
-        _cycle_of(subscription, item),
+        cycle,
         subscription,
         item,
+        may_be_short and cycle is not None and not cycle.renews_at(paid_s),
     )
 
 

@@ -4,6 +4,8 @@ From https://docs.stripe.com/billing/subscriptions/overview, …/subscription-sc
 …/billing-mode/compare:
 
 - A licensed price is billed at the start of its period, and a metered price at the end. Usage in a trial is free.
+- A subscription may begin with an anchor that is at most one interval after its start, or after its trial. The period up to the
+  anchor is then short (https://docs.stripe.com/billing/subscriptions/billing-cycle).
 - A change to another interval resets the billing cycle anchor.
 - If a metered price is removed or swapped inside a period, the classic billing mode drops the usage so far. The flexible mode
   bills the meter events that have arrived at the change. A new metered price bills from the change on.
@@ -54,6 +56,8 @@ class Subscriptions:
         """Create a subscription, and collect its first invoice."""
         now_s = self._stored.time_s
         self._check_intervals(prices, mode)
+        if anchor_s is not None:
+            self._check_anchor(prices, anchor_s, trial_end or now_s)
         is_declined = customer in self.invoices.declined
         made = self._stored.new(
             "subscription",
@@ -176,6 +180,13 @@ class Subscriptions:
     def _check_intervals(self, prices: Mapping[str, int], mode: str) -> None:
         if mode == "classic" and len({_interval(self._prices.recurring(name)) for name in prices}) > 1:
             raise ValueError("prices with different intervals need the flexible billing mode")
+
+    def _check_anchor(self, prices: Mapping[str, int], anchor_s: int, paid_s: int) -> None:
+        items = [{"price": self._prices.recurring(name)} for name in prices]
+        if not paid_s <= anchor_s <= min(_renewal(item, paid_s, anchor_s=paid_s) for item in items):
+            raise ValueError(
+                "the anchor must lie between the first paid second and the next natural billing date"
+            )
 
     def _changes_interval(self, subscription: Object, prices: Mapping[str, int]) -> bool:
         former = {_interval(item["price"]) for item in _items(subscription)}
