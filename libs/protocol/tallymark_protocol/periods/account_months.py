@@ -33,6 +33,7 @@ Base = Callable[[int], Period]  # returns the period that has an instant
 
 MARGIN_NS: Final = 3 * DAY_NS  # more than the clocks of any two zones differ
 _AHEAD_NS: Final = 70 * DAY_NS  # months that begin so long after the present are never listed
+_IRREGULAR_NS: Final = 35 * DAY_NS  # from so long after its start on, a billing's months are its anchor's
 _MONTHLY: Final = frozenset({PeriodType.FIXED_30_DAYS, PeriodType.CALENDAR})
 
 
@@ -197,6 +198,8 @@ class AccountMonths:
         # Where two periods meet within a day, the day belongs to the later period.
         first_date, end_date = date_of(bounds.start_ns, zone), date_of(bounds.end_ns, zone)
         for month in months:
+            if month.end_ns > bounds.end_ns + MARGIN_NS:
+                break
             # A first month in a zone that is behind may end on an earlier date than the month before it, which may be invoiced.
             last_date = max(last_date, self.last_date(month, zone))
             if first_date <= last_date < end_date:
@@ -220,10 +223,13 @@ class AccountMonths:
         return date
 
     def _between(self, start_ns: int, end_ns: int, base: Base) -> Iterator[Period]:
-        while start_ns < end_ns:
+        regular_ns = self._starts[-1] + _IRREGULAR_NS if self._starts else end_ns
+        while start_ns < min(end_ns, regular_ns):
             month = self.month_at(start_ns, base)
             yield month
             start_ns = month.end_ns
+        if start_ns < end_ns:
+            yield from self.billings[-1].anchor.months_between(start_ns, end_ns)
 
 
 NO_BILLINGS: Final = AccountMonths()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import datetime as dt
+from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from tallymark_protocol.periods.boundaries import DAY_NS, date_in_month, shown_from_s
-from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 
 _EPOCH: Final = dt.date(1970, 1, 1)
@@ -29,15 +31,45 @@ class Anchor(NamedTuple):
 
     def start_in(self, month: int) -> int:
         """Return the instant at which the clocks first show the anchor's day and time in a month."""
-        reading_ns = (date_in_month(month, self.day) - _EPOCH).days * DAY_NS + self.clock_ns
-        return shown_from_s(reading_ns // SECOND_NS, self.zone) * SECOND_NS + reading_ns % SECOND_NS
+        clock_s, rest_ns = divmod(self.clock_ns, SECOND_NS)
+        return shown_from_s(_midnight_s(month, self.day) + clock_s, self.zone) * SECOND_NS + rest_ns
 
     def period_at(self, time_ns: int, months: int = 1) -> Period:
         """Return the period of some months that has an instant."""
-        month = Anchor.at(time_ns, self.zone).month
+        return self._numbered_period_at(time_ns, months)[1]
+
+    def months_between(self, start_ns: int, end_ns: int) -> Iterator[Period]:
+        """Yield the months from the one that has `start_ns` on, until one reaches `end_ns`."""
+        month, period = self._numbered_period_at(start_ns, 1)
+        yield period
+        while period.end_ns < min(end_ns, TIME_END_NS):
+            month += 1
+            period = Period(period.end_ns, min(self.start_in(month + 1), TIME_END_NS))
+            yield period
+
+    def _numbered_period_at(self, time_ns: int, months: int) -> tuple[int, Period]:
+        """Return `period_at`, after the month in which it begins."""
+        seconds = time_ns // SECOND_NS
+        month = _month_of_day((seconds + self.zone.offset_at(seconds)) // DAY_S)
         month -= (month - self.month) % months
-        while (start_ns := self.start_in(month)) > time_ns:
+        start_ns = end_ns = self.start_in(month)
+        while start_ns > time_ns:
             month -= months
-        while (end_ns := self.start_in(month + months)) <= time_ns:  # the clocks went back
+            start_ns, end_ns = self.start_in(month), start_ns
+        while (
+            end_ns <= time_ns and (end_ns := self.start_in(month + months)) <= time_ns
+        ):  # the clocks went back
             start_ns, month = end_ns, month + months
-        return Period(start_ns, min(end_ns, TIME_END_NS))
+        return month, Period(start_ns, min(end_ns, TIME_END_NS))
+
+
+@lru_cache(maxsize=1_024)
+def _month_of_day(day: int) -> int:
+    date = _EPOCH + dt.timedelta(day)
+    return date.year * 12 + date.month - 1
+
+
+@lru_cache(maxsize=1_024)
+def _midnight_s(month: int, day: int) -> int:
+    """Return the reading of a clock at the start of a month's day."""
+    return (date_in_month(month, day) - _EPOCH).days * DAY_S
