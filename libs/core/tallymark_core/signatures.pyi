@@ -403,6 +403,7 @@ class Signatures:
     def find_changes(
         self, ledger: Pointer, account: int, feature: int, offset: int, append_ns: int, instants: Pointer, /
     ) -> bool: ...
+    def last_change(self, ledger: Pointer, account: int, feature: int, now: int, /) -> int: ...
     def cost_of_events(
         self,
         data: Pointer,

@@ -152,8 +152,11 @@ class ShareCalls:
         entitlement, client = entitlement_of(found), await self._connected()
         size = share_size(wanted=call.wanted, left=entitlement.left, rate=rate, caps=caps.caps)
         amount, made_ns, left = size * rate, found.now_ns, entitlement.left
+        has_reservations = found.held or found.outlasting
         with with_right_to_read():  # an API in this process passes its caller's rights on
-            earlier = await _earlier(client, account, feature, name, found.now_ns) if found.held else None
+            earlier = (
+                await _earlier(client, account, feature, name, found.now_ns) if has_reservations else None
+            )
         if earlier:
             amount, made_ns = earlier
             if amount // rate > call.wanted:

@@ -10,6 +10,7 @@ from tallymark import (
     AggType,
     Allowance,
     AsyncClient,
+    Cap,
     DimensionFilter,
     Draw,
     Event,
@@ -176,6 +177,46 @@ async def test_a_reservation_draws_on_a_plan_or_credits_that_have_ended_since(si
     assert [await site.month(6, one) for one in accounts] == [(60, 10), (60, 10), (70, 0), (70, 0), (70, 0)]
     assert [await site.month(5, one) for one in accounts] == [(0, 0)] * 5
     assert [await site.left(one) for one in accounts] == [0, 0, 90, 130, 0]
+
+
+async def test_a_reservation_holds_of_a_new_term_only_what_its_own_term_does_not_cover(site):
+    client = site.client
+    await client.plans.create(Plan("free", {"api": Allowance(5)}, default=True))
+    await client.plans.create(Plan("capped", {"api": Allowance(100, rollover=Rollover(max=70))}))
+    plans = {"rolls": "rolling", "rolls some": "capped"}
+    lefts = {"stays": 100, "leaves": 5, "left now": 5, "overdrawn": 70, "rolls": 140, "rolls some": 140}
+    for account in lefts:
+        await client.subscribe(account, plans.get(account, "plain"), anchor=at(5, 1))
+    await client.cancel("leaves")
+    await site.go_to(5, 31, 23, 58)
+    for account in lefts:
+        await client.hold(account, "api", 60, id="job", seconds=3_600)
+    await client.cancel("left now", when="now")
+    assert await site.left("left now") == 5
+    assert not await client.take("left now", "calls", 41, timestamp=at(5, 20))
+    await site.go_to(6, 1, 0, 2)
+    assert await site.left("overdrawn") == 100
+    await site.use(70, at(5, 20), "overdrawn")
+    for account, left in lefts.items():
+        assert await site.left(account) == left, account
+        assert not await client.take(account, "calls", left + 1)
+        await client.hold(account, "api", 2, id="next")
+        assert (await client.take(account, "calls", left - 3, timestamp=at(6, 1, 0, 1))).left == 1
+        taken = await client.take_all([Event(account, "calls", 1), Event(account, "calls", 1)])
+        assert [bool(one) for one in taken] == [True, False]
+        await client.settle(account, "api", "job", {"calls": 60})
+        await client.settle(account, "api", "next", {"calls": 2})
+        assert (await site.left(account), await site.month(6, account)) == (0, (left + 60, 0))
+
+
+async def test_a_reservation_of_an_ended_term_still_counts_towards_caps(site):
+    await site.client.subscribe("acme", "plain")
+    await site.client.caps.set("acme", "api", Cap("daily", 80, "day"))
+    await site.go_to(5, 31, 23, 58)
+    await site.client.hold("acme", "api", 60, id="job", seconds=3_600)
+    await site.go_to(6, 1, 0, 2)
+    assert [bool(await site.client.take("acme", "calls", value)) for value in (21, 20)] == [False, True]
+    assert await site.left() == 80
 
 
 async def test_settled_usage_gets_only_what_was_left_and_follows_late_events_and_voids(site):

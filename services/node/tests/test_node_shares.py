@@ -117,6 +117,7 @@ def test_a_share_ends_once_its_terms_no_longer_cover_it(client, share, api):
         "downgraded": lambda name: client.subscribe(name, "little", when="now"),
         "newly capped": lambda name: client.caps.set(name, "credits", Cap("stop", 10**9, "day")),
         "erased": client.accounts.erase,
+        "began a new month": lambda name: client.subscribe(name, "more", first_month="new"),
         "upgraded": lambda name: client.subscribe(name, "more"),
         "leaves later": client.cancel,
     }

@@ -40,7 +40,7 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     allowed: bool  # whether the grants, and the caps on the whole account, have room now
     left: int | None  # the remaining amount; None if unlimited
     used: int  # the amount used from the active grants in their current windows
-    held: int  # the amount held by reservations; not included in `left`
+    held: int  # what reservations hold of the active grants; not included in `left`
     overage: int  # usage in the current windows that no grant covered
     resets_at: dt.datetime | None  # when the next recurring grant resets; None if none does
     as_of: dt.datetime  # the server's time of the check

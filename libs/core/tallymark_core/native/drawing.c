@@ -458,6 +458,19 @@ bool tm_find_changes(
     return true;
 }
 
+int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now) {
+    int64_t first = tm_first_grant(ledger, account, feature);
+    if (first < 0) return 0;
+    int64_t found = max_i64(ledger->features[feature].changed_ns, ledger->annexes[first].history.changed_ns);
+    for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        int64_t instants[] = {grant->starts_ns, grant->expires_ns, grant->window_start, renewal_of(ledger, grant)};
+        for (size_t k = 0; k < sizeof instants / sizeof *instants; k++)
+            if (instants[k] <= now) found = max_i64(found, instants[k]);
+    }
+    return found;
+}
+
 int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last, int64_t feature,
     int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {

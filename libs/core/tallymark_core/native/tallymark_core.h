@@ -1267,6 +1267,8 @@ TM_QUICK bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t fea
  * Return as `tm_draw_cost` does. */
 TM_QUICK bool tm_find_changes(
     const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset, int64_t append_ns, int64_t *instants);
+/* Return the last instant up to `now` at which an account's rows show a change of a grant or a window. No window is renewed. */
+TM_QUICK int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now);
 /* Return what an account's accepted events [first, last) of a payload use of a feature, up to INT64_MAX. */
 TM_LONG int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature,

@@ -38,8 +38,9 @@ class EntitlementResult(Message, frozen=True):
     grants: list[GrantBalance]
     now_ns: int
     partition: int
-    held: int = 0  # by reservations
+    held: int = 0  # of the grants in force, by reservations
     full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that have no room
+    outlasting: int = 0  # what reservations hold besides, of amounts that have ended
 
 
 class FeatureCreate(Message, frozen=True, tag="feature_create"):

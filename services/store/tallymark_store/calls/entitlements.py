@@ -341,7 +341,8 @@ class EntitlementCalls:
 
     def _entitlement(self, partition: Partition, account: int, place: int, now_ns: int) -> EntitlementResult:
         ledger = partition.judged.ledger
-        held = ledger.reservations.total(account, place, now_ns)
+        reserved = ledger.reservations.total(account, place, now_ns)
+        outlasting = ledger.outlasting.of(account, place, now_ns).covered if reserved else 0
         balances = ledger.balances(account, place, now_ns)
         in_force = balances_in_force(balances, now_ns)
         return EntitlementResult(
@@ -364,8 +365,9 @@ class EntitlementCalls:
             ],
             now_ns,
             partition.partition,
-            held,
+            reserved - outlasting,
             full_caps(ledger, account, place, now_ns),
+            outlasting,
         )
 
     async def _place_of(self, partition: Partition, code: str) -> int:

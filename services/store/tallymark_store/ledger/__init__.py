@@ -25,6 +25,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     postings           overage and alerts, which the leader stores as events
     reservations       amounts that are held and can't be taken by other calls
     settlements        events that begin and settle reservations; `reserved_usage` replays those that outlast an amount
+    outlasting         what running reservations hold of amounts that have ended
     offers             applies `rules.draw_order` to an account; `tranches` holds its result for the core
     caps               judges and counts usage by caps; `cap_changes` decides what a call changes, and `cap_states` reads the counts
     checkpoint_parts   the ledger in checkpoints and digests

@@ -43,8 +43,9 @@ class Standing(NamedTuple):
     resets_ns: int  # when some amount is there anew
     over: int  # the overage so far
     overage_max: int  # up to which events are taken; UNLIMITED
-    held: int = 0  # by reservations
+    held: int = 0  # of these grants, by reservations
     reach: int = PRESENT  # or PAST, or both
+    reserved: int = 0  # by the reservations that count towards caps: also of amounts that have ended
 
 
 def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:

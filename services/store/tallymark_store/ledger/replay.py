@@ -16,7 +16,7 @@ import msgspec
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY_DEFAULT
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.account_grants import DEFAULT, AccountGrants, Counter, Source, is_payable
@@ -31,7 +31,8 @@ from tallymark_store.ledger.records import (
     RowUse,
     WindowUse,
 )
-from tallymark_store.ledger.reserved_usage import ReservedUsage
+from tallymark_store.ledger.reservations import Held
+from tallymark_store.ledger.reserved_usage import ReservedUsage, ended_windows
 from tallymark_store.ledger.tables import number_of
 from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
 from tallymark_store.ledger.versions import BEFORE_BOOKS, OWN, UNMEASURED
@@ -58,6 +59,20 @@ class Use(NamedTuple):
     covered: list[tuple[Source, int]]
     over: int
     hard: int  # the part of `over` that came under a hard limit
+
+
+class Outlasting(NamedTuple):
+    """What amounts that have ended cover of an account's running reservations."""
+
+    covered: int  # without what would have rolled over, or would count against a present amount
+    ends: Sequence[
+        tuple[int, Held]
+    ]  # each reservation that has outlasted an amount, behind the last such end
+    until_ns: int  # the next change of the account's grants
+
+    def reserved_at(self, time_ns: int) -> int:
+        """Return the sum of the reservations that have outlasted an amount since an instant."""
+        return sum(held.amount for end_ns, held in self.ends if time_ns < end_ns)
 
 
 class _Month(msgspec.Struct):
@@ -110,6 +125,27 @@ def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherite
 def uses_of(ledger: Ledger, account: int, place: int) -> list[Use]:
     """Return an account's usage of a feature in the order of time. The account has a grant, or usage."""
     return _Replayer(ledger, account, place, gives_up=True).uses()
+
+
+def outlasting_of(
+    ledger: Ledger, account: int, place: int, reservations: Sequence[Held], changed_ns: int, now_ns: int
+) -> Outlasting:
+    """Return what ended amounts cover of some reservations, all from before the last change of the account's grants."""
+    terms = AccountGrants(ledger, account, place)
+    ends = [
+        (max(ended), one)
+        for one in sorted(reservations, key=lambda one: one.made_ns)
+        if (ended := ended_windows(terms, one.made_ns, now_ns))
+    ]
+    until_ns = terms.interval_at(now_ns, terms.month_at(now_ns)).end_ns
+    if not ends:
+        return Outlasting(0, (), until_ns)
+    notes = [Settled(0, account, place, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
+    settled, unsettled = (
+        _Replayer(ledger, account, place, gives_up=True).room_after(pending, changed_ns, now_ns)
+        for pending in (notes, [])
+    )
+    return Outlasting(max(settled - unsettled, 0), ends, until_ns)
 
 
 class _Replayer:
@@ -175,13 +211,28 @@ class _Replayer:
         self._replay(())
         return self._uses
 
-    def _replay(self, measured: Sequence[UsageRow]) -> None:
-        """Replay the rows, one interval after the other."""
+    def room_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
+        """Replay the rows before an instant, with settlements that are still to come.
+
+        Return what ended amounts cover of the settlements, plus what is left at `now_ns`, minus the overage.
+        """
+        self._stored = [row for row in self._stored if row.start_ns < changed_ns]
+        settled = self._replay((), pending)
+        settled.draw_until(now_ns)
+        room = sum(share for _, share in settled.covered_at(now_ns + 1)) - sum(use.over for use in self._uses)
+        for source in self._terms.in_force(now_ns):
+            counter = self._terms.counter(source, now_ns)
+            if (amount := source.amount_in(counter, now_ns)) != UNLIMITED:
+                room += max(amount - counter.used, 0)
+        return room
+
+    def _replay(self, measured: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
+        """Replay the rows, one interval after the other. No row has the usage of the `pending` settlements."""
         rows = _netted([*self._stored, *measured, *self._earlier_events()])
         for source in {row.source for row in rows} - self._spans.keys():
             self._spans[source] = self._terms.load_spans(source)
         notes = self._ledger.notes.of(self._account, self._place, Settled)
-        settled = ReservedUsage(notes, rows, self._terms, self._offers)
+        settled = ReservedUsage(notes, pending, rows, self._terms, self._offers)
         month, first = Period(0, 0), 0
         while first < len(rows):
             time_ns = rows[first].start_ns
@@ -192,6 +243,7 @@ class _Replayer:
                 end += 1
             self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
             first = end
+        return settled
 
     def _earlier_events(self) -> list[UsageRow]:
         """Return a row that stands for the events from before the feature to which a new grant has made the feature apply."""

@@ -70,14 +70,6 @@ class Reservations:
         held = self._held.get((account, place))
         return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
 
-    def outlasting(self, account: int, place: int, time_ns: int, now_ns: int) -> int:
-        """Return how much an account has reserved of amounts that have ended since an instant."""
-        return sum(
-            one.amount
-            for one in self.of(account, place).values()
-            if time_ns < one.outlasts_ns <= now_ns < one.expires_ns
-        )
-
     def of(self, account: int, place: int) -> dict[bytes, Held]:
         """Return by key an account's reservations of a feature, also those that have expired."""
         return self._held.get((account, place), {})

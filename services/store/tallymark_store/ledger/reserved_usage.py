@@ -47,15 +47,22 @@ def _ends_at(terms: AccountGrants, window: Drawable, time_ns: int) -> bool:
 
 
 class ReservedUsage:
-    """The settlements of one account and feature during a replay."""
+    """The settlements of one account and feature during a replay. Those that are `pending` have no usage rows yet."""
 
     def __init__(
-        self, notes: Sequence[Settled], rows: Iterable[UsageRow], terms: AccountGrants, offers: Offers
+        self,
+        notes: Sequence[Settled],
+        pending: Sequence[Settled],
+        rows: Iterable[UsageRow],
+        terms: AccountGrants,
+        offers: Offers,
     ) -> None:
         self._terms, self._offers = terms, offers
-        self._notes = notes
+        notes = [*notes, *pending]
         self._amounts = [note.amount for note in notes]  # that no window has covered yet
         self._costs: Sums[int] = Sums()  # likewise, by the instant of the usage
+        for note in pending:
+            self._costs[note.used_ns] += note.amount
         instants = {note.used_ns for note in notes}
         for row in rows if notes else ():
             if row.source == OWN and row.start_ns in instants:

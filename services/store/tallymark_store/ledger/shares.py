@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import SharesInUse
+from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.shares import allows_shares, highest_rate
 from tallymark_store.ledger.state import Ledger
 
@@ -35,6 +37,17 @@ def _covers_reservations(ledger: Ledger, account: int, place: int, now_ns: int) 
     caps = ledger.caps
     held = caps.held_by(account, place, now_ns) if caps is not None and place in caps.places else []
     standing = ledger.standing(account, place, now_ns, now_ns)
-    reserved = ledger.reservations.total(account, place, now_ns)
-    has_enough = standing.left == UNLIMITED or standing.left >= reserved
-    return reserved > 0 and has_enough and allows_shares(one.cap for one in held)
+    has_enough = standing.left == UNLIMITED or standing.left >= standing.held
+    return (
+        standing.held > 0
+        and has_enough
+        and allows_shares(one.cap for one in held)
+        and not _may_outlast_amount(ledger, account, place, now_ns)
+    )
+
+
+def _may_outlast_amount(ledger: Ledger, account: int, place: int, now_ns: int) -> bool:
+    """Return whether a usable share may lie on an amount that has ended. Its takes would draw on a balance that it doesn't hold."""
+    outlasting = ledger.outlasting.of(account, place, now_ns)
+    since_ns = now_ns - limits.SHARE_USABLE_SECONDS * SECOND_NS
+    return outlasting.covered > 0 and any(since_ns < held.made_ns for _, held in outlasting.ends)

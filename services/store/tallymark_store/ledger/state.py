@@ -30,6 +30,7 @@ from tallymark_store.ledger.grant_events import GrantEvents, read_grants
 from tallymark_store.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.openings import Openings
+from tallymark_store.ledger.outlasting import OutlastingReservations
 from tallymark_store.ledger.outlines import Outlines
 from tallymark_store.ledger.postings import Postings
 from tallymark_store.ledger.records import (
@@ -66,6 +67,7 @@ class Ledger:
         notes: what else a recount needs.
         urgent: the accounts and features whose recounts the leader writes right behind the last record.
         reservations: of the accounts.
+        outlasting: what ended amounts cover of the reservations.
         billings: of the accounts.
         subscriptions: of the accounts.
         account_caps: the caps of single accounts.
@@ -89,6 +91,7 @@ class Ledger:
         self.notes = Notes()
         self.urgent: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()
+        self.outlasting = OutlastingReservations(self)
         self.billings = Billings(salt)
         self.subscriptions = Subscriptions()
         self.account_caps = AccountCaps()
@@ -174,6 +177,7 @@ class Ledger:
             features=self.feature_rows.array, billings=self.billings.native, tranches_ns=self.terms_ns
         )
         self.metrics.schema_changes = -1
+        self.outlasting.forget_all()
         self.is_unreviewed = True
         self._use_caps()
 
@@ -318,15 +322,26 @@ class Ledger:
         self.feature_rows.move_to(append_ns)
         core.left(self.tables.native, account, place, append_ns, self._room)
         left, resets_ns, over, overage_max = self._room.tolist()
-        held = self.reservations.total(account, place, append_ns) if self.reservations else 0
         if append_ns < resets_ns and append_ns <= time_ns:
-            return Standing(left, resets_ns, over, overage_max, held)
-        # A window is over, and no event has begun the next one; or the event is late.
-        has_books = self.features[place].books is not None
-        found = standing_of(self.balances(account, place, append_ns), append_ns, time_ns, has_books=has_books)
+            found = Standing(left, resets_ns, over, overage_max)
+        else:  # a window is over, and no event has begun the next one; or the event is late
+            has_books = self.features[place].books is not None
+            found = standing_of(
+                self.balances(account, place, append_ns), append_ns, time_ns, has_books=has_books
+            )
+        return self._with_held(found, account, place, append_ns, time_ns) if self.reservations else found
+
+    def _with_held(self, found: Standing, account: int, place: int, append_ns: int, time_ns: int) -> Standing:
+        """Add an account's reservations to its standing. A late event competes with them for amounts that have ended."""
+        held = reserved = self.reservations.total(account, place, append_ns)
+        if not reserved:
+            return found
+        outlasting = self.outlasting.of(account, place, append_ns)
         if not found.reach & PRESENT:
-            held = self.reservations.outlasting(account, place, time_ns, append_ns)
-        return found._replace(held=held)
+            held = reserved = outlasting.reserved_at(time_ns)
+        elif outlasting.covered and not outlasting.reserved_at(time_ns):
+            held -= outlasting.covered
+        return Standing(*found[:4], held, found.reach, reserved)
 
     def standings(
         self, accounts: npt.NDArray[np.uint64], places: Ints, append_ns: int
@@ -343,8 +358,8 @@ class Ledger:
             for at, (account, place, one) in enumerate(
                 zip(accounts.tolist(), places.tolist(), found, strict=True)
             ):
-                if one is not None and (held := self.reservations.total(account, place, append_ns)):
-                    found[at] = one._replace(held=held)
+                if one is not None:
+                    found[at] = self._with_held(one, account, place, append_ns, append_ns)
         return found
 
     def balances(self, account: int, place: int, now_ns: int) -> list[Balance]:
@@ -517,6 +532,7 @@ class Ledger:
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
                 for recount in change.accounts:
                     take_recount(self, place, recount, offset)
+                    self.outlasting.forget(recount.account, place)
                 draws.review(
                     self,
                     [one.account for one in change.accounts if one.is_final],

@@ -167,7 +167,7 @@ def lone_room(
         return None
     if cost and (caps := ledger.caps) is not None and drawing.place in caps.places:
         over = _overage_of(standing, 0, cost)
-        if standing.held or caps.judge(
+        if standing.reserved or caps.judge(
             event.account,
             drawing.place,
             cost,
@@ -210,7 +210,7 @@ class _CapJudge:
         counts: bool,
     ) -> CapRefusal | None:
         """Return why a cap refuses an event, after earlier events have taken some amount; else count the event, if it `counts`."""
-        if standing.held and (account, place) not in self._held:
+        if standing.reserved and (account, place) not in self._held:
             self._held.add((account, place))
             self._ledger.count_reservations(account, place, self._append_ns)
         properties = property_set_at(self._data, self._columns, self._numbers[event])
@@ -352,7 +352,7 @@ def _judge_takes(
 
 def _has_room(standing: Standing, taken: int, cost: int) -> bool:
     """Say whether an account may take a cost, after earlier events of the payload have taken some amount."""
-    left, _, over, overage_max, held, _ = standing
+    left, _, over, overage_max, held, _, _ = standing
     if cost <= left - held - taken:
         return True
     if left == NOTHING:
@@ -369,7 +369,7 @@ def _overage_of(standing: Standing, taken: int, cost: int) -> int:
 
 def _room_after(standing: Standing, used: int, reserved: int) -> Room:
     """Return what an account has left once events of a payload have used and reserved some amounts."""
-    left, resets_ns, over, _, held, _ = standing
+    left, resets_ns, over, _, held, _, _ = standing
     if left == UNLIMITED:
         return left, resets_ns, over, None
     if used <= left - held - reserved:
