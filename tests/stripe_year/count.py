@@ -111,7 +111,7 @@ class Count:
             metered[0]["id"] if metered else "",
         )
         states = self._states[OFFERS[plan].product]
-        if state.status != "trialing" and state.period_end_s == subscription.get("billing_cycle_anchor"):
+        if subscription.get("trial_end") != state.period_end_s == subscription.get("billing_cycle_anchor"):
             former = states[-1] if states and states[-1].period == period else None
             state = state._replace(prorated=_prorated(state, former))
         states.append(state)
