@@ -3,7 +3,9 @@
 import pytest
 
 from tallymark import Allowance, Cap, Event, Plan
+from tallymark_store.fold import rules
 from tallymark_store.ledger import ledger_parts, restored_ledger
+from tallymark_store.replication import fitness
 
 from .test_node_caps import DAILY, at, site
 
@@ -120,3 +122,35 @@ async def test_a_monthly_cap_follows_a_load_out_of_the_month(site):
     assert await site.used() == {"daily": 5, "monthly": 205}
     await client.loads.revert("calls", "import")
     assert await site.used() == {"daily": 5, "monthly": 5}
+
+
+@pytest.mark.long
+async def test_the_revert_of_a_correction_from_earlier_rules_counts_no_event_twice(
+    site, monkeypatch, tmp_path
+):
+    """Those rules gave no room back. Ann's event is out, the others are amended, and a later correction covers Cy's too."""
+    await site.stop()
+    site._folder = tmp_path / "earlier"
+    with monkeypatch.context() as earlier:
+        earlier.setattr(fitness, "RULES_VERSION", rules.EXACT_CAPS - 1)
+        await site.start()
+        await site.create()
+        await site.define(MEMBER, MONTHLY, DAILY)
+        for member in ("ann", "bob", "cy"):
+            await send(site, 10, member, member=member)
+        await correct(site, "ann", where={"member": "ann"})
+        await correct(site, "bob", where={"member": "bob"}, value=3)
+        await correct(site, "cy", where={"member": "cy"}, value=4)
+        assert await used_by_members(site) == {"ann": 10, "bob": 13, "cy": 14}
+    await site.go_to(at(3, 12, 11))
+    await site.client.caps.set("globex", "api", Cap("own", 1, "day"))  # raises the rules
+    assert site.node._store.store.partitions[0].judged.rules.version == rules.VERSION
+    for name in ("ann", "bob"):
+        await site.client.corrections.revert("calls", name)
+    assert await used_by_members(site) == {"ann": 10, "bob": 10, "cy": 14}
+    await correct(site, "all")
+    await site.client.corrections.revert("calls", "cy")
+    assert await used_by_members(site) == {"ann": 0, "bob": 0, "cy": 0}
+    await site.client.corrections.revert("calls", "all")
+    assert await used_by_members(site) == {"ann": 10, "bob": 10, "cy": 10}
+    assert await site.used() == {"member": 0, "monthly": 30, "daily": 30}

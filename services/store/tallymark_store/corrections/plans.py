@@ -83,6 +83,7 @@ class CorrectionPlan(NamedTuple):
     after: Standing  # with the events that are due
     times: tuple[int, int] | None = None  # of events of earlier corrections that this one covers as well
     uids: tuple[int, ...] = ()  # of their metrics
+    reverted: Correction | None = None
 
 
 class Planner:
@@ -274,7 +275,10 @@ class Planner:
         wanted = np.union1d(wanted_out(others), kept)
         self._flip(changes.values(), wanted)
         return CorrectionPlan(
-            changes, self.standing, _standing(wanted, _covered_by(others), _values_of(others))
+            changes,
+            self.standing,
+            _standing(wanted, _covered_by(others), _values_of(others)),
+            reverted=correction,
         )
 
 
@@ -326,13 +330,21 @@ class Charging:
         reserved: by the offset of settled usage, the properties that it had from its reservation.
     """
 
-    def __init__(self, ledger: Ledger, schemas: SchemaTable, plan: CorrectionPlan, now_ns: int) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        schemas: SchemaTable,
+        corrections: Corrections,
+        plan: CorrectionPlan,
+        now_ns: int,
+    ) -> None:
         self._recent_ns = now_ns - WINDOW_NS_MAX
         self.versions = ledger.versions
         self._slots = ledger.usage_slots(schemas)
         self._features = list(ledger.feature_log)
         self._recounted = set(ledger.beginnings)
         self._plan = plan
+        self._earlier = [one for one in corrections if one.created_ns < ledger.terms_ns]
         self.capped_properties = capped_properties(ledger, plan.changes)
         self.reserved: dict[int, dict[str, str]] = {}
 
@@ -341,36 +353,49 @@ class Charging:
         return [(Counting(self._plan.before), -1), (Counting(self._plan.after), 1)]
 
     @functools.cached_property
+    def _cap_countings(self) -> list[tuple[Counting, int]]:
+        """`_countings` for caps, which still count the events that a correction under earlier rules has covered."""
+        plan, countings = self._plan, []
+        remaining = [one for one in self._earlier if one is not plan.reverted]
+        for standing, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
+            counted = np.unique(np.concatenate([NO_OFFSETS, *(one.covered for one in earlier)]))
+            countings.append((Counting(standing._replace(skipped=without(standing.skipped, counted))), sign))
+        return countings
+
+    @functools.cached_property
     def _uids(self) -> list[int]:
         """The uids of the features, by place."""
         return list({record.uid: None for _, record in self._features})
 
-    def _charges(self, events: Iterable[Held]) -> Iterator[tuple[EventRecord, Charge]]:
+    def _charges(
+        self, events: Iterable[Held], countings: list[tuple[Counting, int]]
+    ) -> Iterator[tuple[EventRecord, Charge]]:
         """Yield each change of an event's cost: negative for the value that it had, and positive for the value that it gets."""
         for slot, event in events:
             if slot not in self._slots:
                 continue
-            values = [(counting.value_of(event), sign) for counting, sign in self._countings]
+            values = [(counting.value_of(event), sign) for counting, sign in countings]
             for value, sign in values if values[0][0] != values[1][0] else ():
                 usage = None if value is None else self._slots[slot].usage_of(event, value)
                 if usage is not None and (charge := self.versions.charge_of(usage)) is not None:
                     yield event, charge._replace(cost=sign * charge.cost)
 
-    def with_charges(self, step: Step, events: Iterable[Held]) -> Step:
+    def with_charges(self, step: Step, events: Sequence[Held]) -> Step:
         """Add to a step what events of the plan change in recounted features, and in the counts of caps."""
-        charged, capped, sets, keys = (
-            [],
-            [],
-            dict[tuple[tuple[str, str], ...], int](),
-            self.capped_properties,
-        )
-        for event, (place, source, time_ns, cost, precedes) in self._charges(events):
-            subject = signed(event.account_id), self._uids[place], source
-            charged.append((*subject, time_ns, precedes, cost))
+        charges = list(self._charges(events, self._countings))
+        charged = [
+            (signed(event.account_id), self._uids[place], source, time_ns, precedes, cost)
+            for event, (place, source, time_ns, cost, precedes) in charges
+        ]
+        capped, sets, keys = [], dict[tuple[tuple[str, str], ...], int](), self.capped_properties
+        if keys is not None and self._earlier:
+            charges = list(self._charges(events, self._cap_countings))
+        for event, (place, source, time_ns, cost, _) in charges:
             if keys is not None and time_ns > self._recent_ns:
                 properties = event.properties | self.reserved.get(event.offset, {})
                 named = tuple(one for one in sorted(properties.items()) if one[0] in keys)
                 number = sets.setdefault(named, len(sets))
+                subject = signed(event.account_id), self._uids[place], source
                 capped.append((*subject, cost, time_ns, event.append_time_ns, event.offset, number))
         return msgspec.structs.replace(
             step, charged=packed(charged), capped=packed(capped), cap_properties=[*map(dict, sets)]

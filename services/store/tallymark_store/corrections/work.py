@@ -348,7 +348,9 @@ class Work:
         skipped = without(merged(partition.fold.corrections.out, _offsets(taken)), _offsets(back))
         recounts = await recounts_of(reader, taken + back, skipped)
         counted, batches = reader.end, list(_batches(plan.changes))
-        charging = Charging(partition.judged.ledger, partition.judged.schemas, plan, reader.now_ns)
+        charging = Charging(
+            partition.judged.ledger, partition.judged.schemas, partition.fold.corrections, plan, reader.now_ns
+        )
         if charging.capped_properties:
             charging.reserved = await reader.reserved(taken + back, charging.capped_properties)
         for accounts in batches:
@@ -545,9 +547,8 @@ class Work:
             (await self._planner(reader, link.terms)).sealed_meanwhile, refused, copies
         )
         events = [held for change in plan.changes.values() for held in change.events]
-        charging = Charging(
-            self._partition.judged.ledger, self._partition.judged.schemas, plan, reader.now_ns
-        )
+        judged, corrections = self._partition.judged, self._partition.fold.corrections
+        charging = Charging(judged.ledger, judged.schemas, corrections, plan, reader.now_ns)
         deferred = self._deferred(reader.metrics, events)
         link = msgspec.structs.replace(
             link,

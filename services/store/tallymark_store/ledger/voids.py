@@ -68,7 +68,7 @@ def take_voids(
 def take_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> Charges:
     """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
     ledger.urgent = {}
-    if not step.given_back and not step.used_again and not step.charged:
+    if not step.given_back and not step.used_again and not step.charged and not step.capped:
         return []
     ledger.feature_rows.move_to(append_ns)
     correct_counts(ledger, changes_in(ledger, step), offset, append_ns)
