@@ -99,6 +99,16 @@ def test_plain_access_needs_a_grant(client):
     assert (found.allowed, found.left) == (True, None)
 
 
+@pytest.mark.ci
+async def test_a_blocking_client_settles_on_a_thread_that_runs_an_event_loop(client, server):
+    """As in a notebook. The settlement is the first use of the client's queue."""
+    client.grant("notebook", "credits", 100)
+    with Client(server) as own:
+        own.hold("notebook", "credits", 60, id="job")
+        own.settle("notebook", "credits", "job", {"tokens_in": 10})
+    assert client.entitlement("notebook", "credits").left == 90
+
+
 def test_reserved_amounts_are_left_to_nobody_else(client):
     """A reservation holds its amount; its end stores what was really used, and frees the rest."""
     client.grant("model", "credits", 1_000, id="payment")

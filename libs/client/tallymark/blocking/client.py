@@ -7,6 +7,7 @@ In the uWSGI process that forks the workers, the thread ends with each call.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import datetime as dt
 import os
@@ -294,6 +295,8 @@ class Client(BlockingCalls):
             if self._async._loop is None:
                 self._started()
                 self._on_thread(self._async._ready)
+            if self._async._tracker is None and asyncio._get_running_loop() is not None:
+                self._on_thread(self._async._start_tracker)  # the caller's loop isn't the client's
             if (attempt := queue()) is not None:
                 self._wait(attempt)
 
