@@ -650,6 +650,18 @@ def test_moved_credits_pay_an_open_reservation_and_change_only_where_they_are(cl
     assert left(client, code, old, new) == [0, 20]
 
 
+@pytest.mark.long
+def test_grants_with_the_same_id_stay_apart_in_a_join(client, code, old, new):
+    sell(client, code)
+    client.grant(old, code, 100, id="welcome")
+    client.grant(new, code, 30, id="welcome")
+    assert client.accounts.join(old, into=new).credits == {code: 100}
+    client.change_grant(new, code, "welcome", amount=50)
+    assert left(client, code, old, new) == [0, 150]
+    client.accounts.separate(old)
+    assert left(client, code, old, new) == [100, 50]
+
+
 def test_the_joins_that_move_credits_of_an_account_are_limited(client, code, old, new, monkeypatch):
     monkeypatch.setattr("tallymark_protocol.rules.joins.WITH_CREDITS_MAX", 2)
     sell(client, code)

@@ -177,6 +177,23 @@ async def test_a_worker_stops_after_a_cancellation_and_leaves_nothing_to_pay(cli
     assert line.over == line.over_hard_limit
 
 
+def test_takes_from_a_share_are_billed_as_the_servers_takes_after_a_change_to_soft_terms(client, share):
+    """The customer has agreed to pay for overage from the change on, whoever answers the take."""
+    client.plans.create(Plan("flat", {"credits": Allowance(10**6)}))
+    client.plans.create(Plan("metered", {"credits": Allowance(10, limit="soft")}))
+    for account in ("local", "remote"):
+        client.subscribe(account, "flat")
+    assert share("local", wanted=1_000)["granted"] == "1000"
+    for account in ("local", "remote"):
+        client.subscribe(account, "metered", when="now")
+    client.ingest(Event("local", "tokens", 20))  # as a client does that hasn't checked its share yet
+    client.release("local", "credits", "first")
+    assert client.take("remote", "tokens", 20)
+    for account in ("local", "remote"):
+        (line,) = client.bill(account).features
+        assert (line.included, line.over, line.over_hard_limit) == (10, 30, 0)
+
+
 async def test_a_key_for_some_metrics_needs_the_right_to_reserve(client, server, api):
     """Else it couldn't release its share."""
     secret = client.keys.create("narrow", "ingest", metric_codes=["calls"]).secret
