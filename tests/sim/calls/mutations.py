@@ -138,9 +138,9 @@ def _wait_for_an_event() -> list[Patch]:
 
 
 def _bill_voided_overage() -> list[Patch]:
-    def take_recount(ledger: Ledger, place: int, recount: Any, offset: int) -> None:
+    def take_recount(ledger: Ledger, place: int, recount: Any, offset: int, append_ns: int) -> None:
         postings = [(time_ns, value) for time_ns, value in recount.postings if value > 0]
-        usage_rows.take_recount(ledger, place, replace(recount, postings=postings), offset)
+        usage_rows.take_recount(ledger, place, replace(recount, postings=postings), offset, append_ns)
 
     return [(state, "take_recount", take_recount)]
 

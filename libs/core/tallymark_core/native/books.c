@@ -113,6 +113,22 @@ static void arm(tm_book *book, const standing *found, uint32_t percent, int64_t 
     if (is_new || left > book->left) book->left_low = max_i64(book->left_low, left);
 }
 
+/* Return the default allowance if it is back in a window that a grant has interrupted since the last review; else NULL. */
+static const tm_grant *returned_default(const tm_ledger *ledger, int64_t first, int64_t now) {
+    const tm_grant *own = NULL;
+    bool was_replaced = false;
+    for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        if (grant->every == EVERY_DEFAULT) {
+            own = grant;
+        } else if (takes_place_of_default(grant->every)) {
+            if (is_in_force(grant, now)) return NULL;
+            was_replaced |= grant->window_start == ledger->annexes[first].book.period_start;
+        }
+    }
+    return was_replaced && own && now < own->window_end && now >= ledger->tranches_ns ? own : NULL;
+}
+
 void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms) {
     const tm_feature *feature = &ledger->features[event->feature];
     standing found = standing_of(ledger, first, event->account, event->feature, event->append_ns);
@@ -125,11 +141,19 @@ void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool 
     } else if (arms) {
         arm(&book, &found, percent, left);
     }
+    wide earlier = 0; /* usage of a returning default allowance, whose marks have fired */
+    const tm_grant *own =
+        found.period_start < book.period_start ? returned_default(ledger, first, event->append_ns) : NULL;
+    if (own && feature->amount > 0) {
+        earlier = to_wide(own->present.used);
+        standing alone = {.included = feature->amount, .used = earlier + to_wide(own->present.beyond)};
+        book.percent_high = (uint32_t)max_i64(book.percent_high, min_i64(percent, percent_of(&alone)));
+    }
     for (int k = 0; k < FEATURE_MARKS_MAX; k++)
         if (book.percent_high < feature->percents[k] && feature->percents[k] <= percent)
             post_alert(ledger, event, &found, POSTING_PERCENT, feature->percents[k]);
     for (int k = 0; k < FEATURE_MARKS_MAX; k++)
-        if (left < feature->belows[k] && feature->belows[k] <= book.left_low)
+        if (left + earlier < feature->belows[k] && feature->belows[k] <= book.left_low)
             post_alert(ledger, event, &found, POSTING_BELOW, feature->belows[k]);
     if (percent > book.percent_high) book.percent_high = percent;
     book.left_low = min_i64(book.left_low, left);

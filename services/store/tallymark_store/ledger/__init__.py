@@ -23,6 +23,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     first_billing      aligns an account's rows with its billing day (`fold.billings`)
     months             reads what accounts used in each month
     postings           overage and alerts, which the leader stores as events
+    suspended_marks    carries alert thresholds over a pause or a trial
     reservations       amounts that are held and can't be taken by other calls
     settlements        events that begin and settle reservations; `reserved_usage` replays those that outlast an amount
     outlasting         what running reservations hold of amounts that have ended

@@ -14,6 +14,7 @@ from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.offers import serve_tranches
 from tallymark_store.ledger.plan_rows import PlanRows
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.suspended_marks import resume_marks
 from tallymark_store.ledger.versions import Charge
 from tallymark_store.ledger.windows import Inherited
 
@@ -117,7 +118,7 @@ def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
         # A record's meaning mustn't depend on the replay, so the leader recounts.
         if ledger.may_inherit(account, place, plan):
             ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
-        return Inherited()
+        return resume_marks(ledger, row, offset, append_ns)
 
     windows = ledger.windows(account, place, kept)
     renewed = windows.renewed if ledger.features[place].books is None else windows.latest

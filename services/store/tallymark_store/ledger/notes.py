@@ -76,8 +76,17 @@ class Moved(_Note, frozen=True, tag="moved"):
     grant: int  # as in `FormerTerms`
 
 
-Note = Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
-N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved)
+class Suspended(_Note, frozen=True, tag="suspended"):
+    """An account's alert marks as they were when a pause or a trial suspended a plan grant (`suspended_marks`)."""
+
+    grant: int  # its key
+    book: tuple[
+        int, int, int, int
+    ]  # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_book`
+
+
+Note = Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
+N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved, Suspended)
 
 
 def revised_amount(amount: int, difference: int) -> int:

@@ -21,6 +21,11 @@ def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
     return [one._replace(steps=[]) for one in before] == [one._replace(steps=[]) for one in after]
 
 
+def keeps_row(before: PlanGrant, after: PlanGrant) -> bool:
+    """Return whether a changed grant keeps its row, and so its usage, until the recount."""
+    return _row_of(before) == _row_of(after)
+
+
 def _row_of(grant: PlanGrant) -> tuple[object, ...]:
     """Return what a grant's row can't change without a new first window."""
     return *grant[:4], tuple(grant.cycles), grant.fixed_term, grant.resumes, grant.is_trial

@@ -531,7 +531,7 @@ class Ledger:
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
                 for recount in change.accounts:
-                    take_recount(self, place, recount, offset)
+                    take_recount(self, place, recount, offset, append_ns)
                     self.outlasting.forget(recount.account, place)
                 draws.review(
                     self,

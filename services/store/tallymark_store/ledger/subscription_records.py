@@ -13,6 +13,7 @@ from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.facts import Migration, Start
 from tallymark_store.ledger.rules.phases import Phase, phases_from
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
+from tallymark_store.ledger.suspended_marks import suspend_marks
 from tallymark_store.ledger.windows import GrantWindows
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
     if record.plan is not None:
         ledger.subscriptions.add_plan(record.plan, offset)
     plans = ledger.subscriptions.plans
+    # By account and place, whether the record has changed a grant. A pause of several plans is one change for alerts.
+    reviewed: dict[tuple[int, int], bool] = {}
     for change in record.changes:
         named = [*(one for phase in change.phases for one in phase.subscriptions()), *change.facts]
         if any(
@@ -44,7 +47,9 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
             place for place in map(ledger.place_of, uids) if place >= 0 and not ledger.features[place].deleted
         ]
         for place in places:
-            draws.review(ledger, [account], place, offset, append_ns)
+            if (account, place) not in reviewed or append_ns < ledger.terms_ns:
+                draws.review(ledger, [account], place, offset, append_ns)
+                reviewed[account, place] = False
         ledger.subscriptions.change(change, offset)
         note_backdated(ledger, change, before, offset, append_ns)
         ledger.follow_caps(account, ledger.subscriptions.capped)
@@ -55,7 +60,15 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
                 for one in (before, after)
             )
             if old != new:
+                suspend_marks(ledger, account, place, old, new, offset, append_ns)
                 _follow_plans(ledger, change, place, old, new, offset, append_ns)
+                if append_ns < ledger.terms_ns:
+                    draws.review(ledger, [account], place, offset, append_ns)
+                else:
+                    reviewed[account, place] = True
+    for (account, place), has_changed in reviewed.items():
+        if has_changed:
+            draws.review(ledger, [account], place, offset, append_ns)
 
 
 def _follow_plans(
@@ -75,4 +88,3 @@ def _follow_plans(
     is_backdated = change.from_ns < append_ns and place in ledger.versions.beginnings
     if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, place)):
         ledger.make_stale(core.first_grant(tables.native, account, place), offset)
-    draws.review(ledger, [account], place, offset, append_ns)

@@ -16,6 +16,7 @@ from tallymark_store.ledger.account_grants import DEFAULT
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.plan_rows import PlanRows
 from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
+from tallymark_store.ledger.suspended_marks import resume_marks
 from tallymark_store.ledger.tables import HARD, IS_WITHHELD, Rows, Tables, number_of
 from tallymark_store.ledger.windows import PlanState, Window, Windows
 
@@ -68,7 +69,7 @@ def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
     stored[IS_WITHHELD] = bool(usage.withheld)
 
 
-def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int) -> None:
+def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int, append_ns: int) -> None:
     """Put an account's recounted rows in place of the ledger's. Raises RemoteProtocolError where the account lacks a grant."""
     tables, account = ledger.tables, recount.account
     rows = {
@@ -83,6 +84,7 @@ def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: in
         row = (
             rows[use.grant] if use.grant in rows else core.add_default(tables.ready(), account, place, offset)
         )
+        resume_marks(ledger, row, offset, append_ns)
         writer.write(row, windows, _windows_of(use))
     _take_rows(tables, first, recount.row_count, recount.rows, offset)
     for month in recount.months:
