@@ -322,6 +322,23 @@ async def test_a_prorated_second_product_keeps_no_default_allowance_that_the_fir
         assert [await shop.left(one) for one in accounts] == [100 + 150, 30 + 150] * 2
 
 
+async def test_a_prorated_month_keeps_its_amount_in_either_order_with_a_later_restart(business):
+    plans = Plan("pro", {"api": soft(300)}), Plan("max", {"api": soft(900)})
+    async with business("04-01 00:00", *plans) as shop:
+        calls = [
+            {"plan": "pro", "when": at("04-11"), "first_month": "prorated"},
+            {"plan": "max", "when": at("04-16"), "anchor": at("04-16"), "first_month": "new"},
+        ]
+        for account in ("in-time", "late"):
+            await shop.accounts.set_billing(account, day=1, time_zone="UTC", since="2031-04-01")
+        await shop.move_to("04-20 00:00")
+        for account, order in (("in-time", calls), ("late", calls[::-1])):
+            for call in order:
+                await shop.subscribe(account, **call)
+            await shop.client.ingest(Event(account, "calls", 250, at("04-12")))
+            assert await shop.billed(account, "04") == (200, 50)
+
+
 async def test_a_seat_changes_only_the_seats(business):
     async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
         await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)

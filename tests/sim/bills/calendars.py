@@ -69,6 +69,10 @@ class Months:
             start, end = since, anchor.span(first)[1]  # some hours are no month of their own
         return max(start, since), min(end, until)
 
+    def until(self, time: dt.datetime) -> Months:
+        """Return the months as they were at an instant, before later restarts."""
+        return Months([one for one in self.anchors if one[0] <= time])
+
     def name(self, month: Span) -> str:
         """Return the name of a month. One that ends during the 1st has that of the month before, unless it began that day."""
         first, last = (time.astimezone(ZoneInfo(self.zone)).date() for time in (month[0], month[1] - TICK))

@@ -58,6 +58,7 @@ class History:
         self.facts = Facts((f"payer {number}", f"trial {number}"), rates)
         self.closed: dict[str, list[Span]] = {account: [] for account in self.facts.accounts}
         self.is_erased = False
+        self._used_up: list[int] = []  # the positions of the grants that the join has left behind
         self.counts = Counter[str]()
         self.will_be_erased = rng.random() < 0.15
         self.undoable: list[
@@ -142,6 +143,7 @@ class History:
         """Erase the second account."""
         self.is_erased = True
         self.counts["erase"] += 1
+        self.facts.final_amounts = self.facts.replay(self.now).moved_amounts
         await done(self.client.accounts.erase, self.facts.accounts[1])
         if subscriber := self.subscribers.pop(self.facts.accounts[1], None):
             subscriber.erase()
@@ -305,9 +307,19 @@ class History:
         if move.is_join:
             left = replay.left(trial, self.now)
             move.grants = [at for at, one in enumerate(facts.grants) if left.get(at) and not one.every]
+            self._used_up = [at for at, one in enumerate(facts.grants) if left.get(at) == 0 and not one.every]
             await done(self.client.accounts.join, trial, into=payer)
         else:
             await done(self.client.accounts.separate, trial)
         self._trace(payer, "%s", move)
         facts.moves.append(move)
         return True
+
+    def note_refills(self) -> None:
+        """Take notice that used-up grants of a joined account move, if they have something again."""
+        facts = self.facts
+        if self._used_up and len(facts.moves) == 1 and not self.is_erased:
+            left = facts.replay(self.now).left(facts.accounts[1], self.now)
+            refilled = [at for at in self._used_up if left.get(at)]
+            self._used_up = [at for at in self._used_up if at not in refilled]
+            facts.refills.append(Move(self.now, self.now, is_join=True, grants=refilled))

@@ -69,6 +69,8 @@ class Facts:
     events: list[Usage] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
     moves: list[Move] = field(default_factory=list)
+    refills: list[Move] = field(default_factory=list)  # of grants that were used up at the join
+    final_amounts: list[int] = field(default_factory=list)  # of moved grants: none follows an erased account
     subscriptions: dict[tuple[str, str], list[Fact]] = field(default_factory=dict)  # by account and group
     default: int = 0  # the monthly amount of the default plan, from the feature's creation on; 0: none
     _timelines: dict[tuple[object, ...], list[Phase]] = field(default_factory=dict)
@@ -192,7 +194,9 @@ class Facts:
             )
             for account in self.accounts
         }
-        for step in sorted([*self.counting("sum"), *self.moves], key=lambda one: one.time):
+        for step in sorted(
+            [*self.counting("sum"), *self.moves[:1], *self.refills, *self.moves[1:]], key=lambda one: one.time
+        ):
             if step.time > now:
                 break
             if isinstance(step, Move):
@@ -231,6 +235,7 @@ class Drawn(NamedTuple):
     included: int = 0
     over: int = 0
     over_hard_limit: int = 0
+    second_source: Source = None  # has the overage if the default allowance is on no line
 
 
 class Replay:
@@ -238,10 +243,12 @@ class Replay:
 
     Attributes:
         drawn: all that events have drawn.
+        moved_amounts: of the grants that joins and separations have made.
     """
 
     def __init__(self, facts: Facts) -> None:
         self.drawn: list[Drawn] = []
+        self.moved_amounts = list(facts.final_amounts)
         self._facts = facts
         self._grants = dict(enumerate(Grant(**vars(one)) for one in facts.grants))
         self._used: dict[tuple[str, Source, dt.datetime], int] = defaultdict(int)  # by the window's end
@@ -341,8 +348,8 @@ class Replay:
                 return bool(phase.trial) or not phase.terms.is_soft, source == ADD_ON
             return (True, 0) if source is None else (False, 2)
 
-        source = min(sources, key=rank, default=None)
-        self.drawn.append(Drawn(account, time, source, 0, cost, cost * rank(source)[0]))
+        source, second, *_ = *sorted(sources, key=rank), None, None
+        self.drawn.append(Drawn(account, time, source, 0, cost, cost * rank(source)[0], second))
 
     def move(self, move: Move) -> None:
         """Move what is left of some grants to the other account."""
@@ -350,7 +357,9 @@ class Replay:
         for position in move.grants if move.is_join else list(self._moved):
             grant, new = self._grants[position], -1 - len(self._moved)
             account = self._facts.accounts[not move.is_join]
-            self._grants[new] = Grant(account, left.get(position, 0), move.time, grant.expires)
+            if len(self.moved_amounts) == len(self._moved):
+                self.moved_amounts.append(left.get(position, 0))
+            self._grants[new] = Grant(account, self.moved_amounts[-1 - new], move.time, grant.expires)
             self._moved.append(new)
             grant.amount = 0
 

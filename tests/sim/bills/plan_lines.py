@@ -60,9 +60,10 @@ def _line_of(part: Drawn, lines: list[PlanLine]) -> PlanLine | None:
     others = [one for one in lines if one.replaces_default]
     since = max((one.ends for one in others if one.ends <= part.time), default=FIRST)
     until = min((one.starts for one in others if one.starts > part.time), default=NEVER)
-    return next(
-        (one for one in lines if one.plan == DEFAULT_PLAN and one.starts < until and since < one.ends), None
-    )
+    found = [one for one in lines if one.plan == DEFAULT_PLAN and one.starts < until and since < one.ends]
+    if not found and part.second_source is not None:
+        return _line_of(part._replace(source=part.second_source), lines)
+    return next(iter(found), None)
 
 
 def expected_plan_lines(

@@ -235,6 +235,7 @@ class BillSimulation(CallSimulation):
             if number == self.options.rounds - 1 and not history.is_erased:
                 for subscriber in history.subscribers.values():
                     await subscriber.deliver()
+            history.note_refills()
 
         await asyncio.gather(*map(steps, self._histories))
         await self._settle()

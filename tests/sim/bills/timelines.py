@@ -324,8 +324,10 @@ class _Group:
         if fact.first_month == "prorated" and not (self._trial or self._pause):
             before = [one for one in self.phases if one.window is window and one.paid]
             is_part = window.is_part and (not before or before[0].share is not None)
-            start, end = self._month(self._paid) if is_part else (window.starts, window.ends)
-            self._share = min(Fraction((window.ends - self._now) // TICK, (end - start) // TICK), 1)
+            start, end = (self._paid.anchor or self._months.until(self._now)).span(self._now)
+            paid_end = window.ends if self._paid.anchor else end  # a later restart takes nothing back
+            length = end - start if is_part else paid_end - window.starts
+            self._share = min(Fraction((paid_end - self._now) // TICK, length // TICK), 1)
 
     def _apply_trial(self, fact: Fact) -> None:
         """Begin a trial. One that replaces a trial gets no second allowance, and cancels no purchase."""

@@ -37,6 +37,10 @@ def prorated_amounts(
         if not length or gets.amount == UNLIMITED:
             continue
         window = periods[length].at(phase.start_ns)
+        if periods[length].is_cut_short(
+            window.end_ns
+        ):  # a later restart takes nothing back that was paid for
+            window = Period(window.start_ns, periods[length].whole_at(phase.start_ns).end_ns)
         if window.start_ns == phase.start_ns or phase.restarts:
             had = None
         elif had is None and not phase.anchor_ns and replaces_default(phase, plans, uid):
