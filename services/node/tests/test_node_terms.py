@@ -339,6 +339,21 @@ async def test_a_prorated_month_keeps_its_amount_in_either_order_with_a_later_re
             assert await shop.billed(account, "04") == (200, 50)
 
 
+async def test_a_prorated_plan_takes_over_the_default_allowance_only_if_the_trial_has_left_it(business):
+    plans = (
+        Plan("free", {"api": Allowance(60)}, default=True),
+        Plan("pro", {"api": Allowance(300)}),
+        Plan("bare", {}),
+    )
+    async with business("04-01 00:00", *plans) as shop:
+        for tried in ("pro", "bare"):
+            await shop.subscribe(tried, tried, billing_day=1, trial_days=30), await shop.use(tried, 10)
+        await shop.move_to("04-20 00:00")
+        for tried in ("pro", "bare"):
+            await shop.subscribe(tried, "pro", when=at("04-16"), first_month="prorated")
+        assert [await shop.left(one) for one in ("pro", "bare")] == [150, 30 + 150 - 10]
+
+
 async def test_a_seat_changes_only_the_seats(business):
     async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
         await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)

@@ -260,7 +260,7 @@ class Replay:
                 else Pool(
                     phases,
                     facts.months(account).zone,
-                    partial(self._replaced_default, account, group),
+                    partial(self._replaced_default, account),
                     partial(self._default_use, account),
                 )
                 for group, phases in facts.timelines(account).items()
@@ -268,24 +268,22 @@ class Replay:
             for account in facts.accounts
         }
 
+    def _has_base_plan(self, account: str, time: dt.datetime) -> bool:
+        timelines = self._facts.timelines(account).items()
+        bases = [phase_at(phases, time).terms for group, phases in timelines if group != ADD_ON]
+        return any(one and one.amount is not None for one in bases)
+
     def _has_default(self, account: str, time: dt.datetime) -> bool:
         """Return whether the default allowance is in force: a recurring grant or a base plan replaces it."""
-        bases = [
-            phase_at(phases, time).terms
-            for group, phases in self._facts.timelines(account).items()
-            if group != ADD_ON
-        ]
         return (
             bool(self._facts.default_at(time))
-            and not any(one and one.amount is not None for one in bases)
+            and not self._has_base_plan(account, time)
             and not any(self._grants[one].every for one in self._own_grants(account, time))
         )
 
-    def _replaced_default(self, account: str, group: str, time: dt.datetime) -> int:
-        """Return the default allowance that a plan replaces: none, if another product has replaced it."""
-        timelines = self._facts.timelines(account).items()
-        others = [phase_at(one, time - TICK).terms for name, one in timelines if name not in {group, ADD_ON}]
-        return 0 if any(one and one.amount is not None for one in others) else self._facts.default_at(time)
+    def _replaced_default(self, account: str, time: dt.datetime) -> int:
+        """Return the default allowance that a plan replaces: none, if a trial or another product has replaced it."""
+        return 0 if self._has_base_plan(account, time - TICK) else self._facts.default_at(time)
 
     def _default_use(self, account: str, window: Window, time: dt.datetime) -> int:
         own = (one for one in self.drawn if (one.account, one.source) == (account, None))

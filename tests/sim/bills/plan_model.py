@@ -74,7 +74,7 @@ class Pool:
             if last:  # a window ends by the terms of its last instant
                 self._carried = [one for one in self._unused(last, is_whole=last.window.is_whole) if one]
             whole *= window.starts < phase.starts
-            self._own, self._used = whole, 0 if last else self._usage_that_stays(phase, before)
+            self._own, self._used = whole, 0 if last else self._usage_that_stays(phase)
         if last is None or last.window is not window or before is not last:
             self._since = phase.starts
         if phase.share is not None:
@@ -83,7 +83,7 @@ class Pool:
             self._own = amount
         self._paid = phase
 
-    def _usage_that_stays(self, phase: Phase, before: Phase) -> int:
+    def _usage_that_stays(self, phase: Phase) -> int:
         """Return what is used of a window when an allowance begins in it. After a cancellation, another anchor means another payment."""
         window, anchor = phase.window, phase.paid.anchor
         start = anchor.span(phase.starts)[0] if anchor else window.starts
@@ -92,7 +92,7 @@ class Pool:
             for since, one, amount in self._uses
             if one.window is window or (since >= start and anchor in {None, one.paid.anchor})
         )
-        return used if anchor or before.trial else used + self._default_use(window, phase.starts)
+        return used if anchor else used + self._default_use(window, phase.starts)
 
     def _unused(self, phase: Phase, *, is_whole: bool = True) -> list[int]:
         """Return for each unit that is left how many more windows it lasts. What is gone first is used first."""

@@ -364,9 +364,10 @@ class Subscriber:
 
     def erase(self) -> None:
         """Take notice that the account was erased."""
+        withdrawn, ended = self._made(), self._made()  # all groups end at one instant
         for group in self._facts.timelines(self._account):
-            self._add(group, Fact("withdrawal", made := self._made(), made, kinds=KINDS))
-            self._add(group, Fact("cancellation", made := self._made(), made))
+            self._add(group, Fact("withdrawal", withdrawn, withdrawn, kinds=KINDS))
+            self._add(group, Fact("cancellation", ended, ended))
 
     def migrate(self, version: Version, when: str) -> None:
         """Take notice that all subscribers of a plan were migrated."""

@@ -202,6 +202,8 @@ class _Group:
         self._waiting = [replace(one, when=now) if self._due(one) == now else one for one in self._waiting]
         self._now, self._share = now, None
         if self._paid and self._window.ends == now:
+            if not self._paid.anchor:  # a restart of the account's month may have cut it short
+                self._window.is_whole = self._months.until(now - TICK).span(now - TICK)[1] <= now
             self._window = Window(now, self._month(self._paid)[1])
         if self._paid and self._year.ends == now:
             self._year = Window(now, self._year_anchor.span(now, 12)[1])

@@ -154,7 +154,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
     found: list[PlanGrant] = []
     last: Included | None = None  # of the phase before
     suspended: PlanGrant | None = None
-    follows_trial = False
+    follows_trial = False  # one that has included the feature
     months: Sequence[Cycle] = ()  # of the paid subscription, also while its plan lacks the feature
     for phase in timeline:
         included = included_by(phase, plans, uid)
@@ -179,7 +179,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
         if phase.paid is None or phase.paid is phase:
             suspended = None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
-        last, follows_trial = included, bool(phase.trial_starts_ns)
+        last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
     return found
 
 

@@ -44,7 +44,8 @@ def prorated_amounts(
         if window.start_ns == phase.start_ns or phase.restarts:
             had = None
         elif had is None and not phase.anchor_ns and replaces_default(phase, plans, uid):
-            had = default_at(uid, phase.start_ns)
+            follows_trial = bool(earlier) and replaces_default(earlier[-1], plans, uid)
+            had = None if follows_trial else default_at(uid, phase.start_ns)
         former = had.amount if had is not None and had.every == gets.every and had.amount != UNLIMITED else 0
         base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
         if prorates:
