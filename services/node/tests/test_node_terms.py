@@ -354,6 +354,16 @@ async def test_a_prorated_plan_takes_over_the_default_allowance_only_if_the_tria
         assert [await shop.left(one) for one in ("pro", "bare")] == [150, 30 + 150 - 10]
 
 
+async def test_a_prorated_amount_lasts_through_a_change_in_a_contracts_last_hours(business):
+    plans = (Plan(code, {"api": Allowance(300)}) for code in ("pro", "renamed"))
+    async with business("04-01 00:00", *plans) as shop:
+        await shop.accounts.set_billing("acme", day=1, time_zone="UTC", since="2031-04-01")
+        await shop.move_to("05-01 12:00")
+        await shop.subscribe("acme", "pro", when=at("04-16"), first_month="prorated", ends_at=at("05-02"))
+        await shop.subscribe("acme", "renamed", ends_at=at("05-02"))
+        assert await shop.left("acme") == 150
+
+
 async def test_a_seat_changes_only_the_seats(business):
     async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
         await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)

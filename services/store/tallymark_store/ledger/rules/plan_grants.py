@@ -129,6 +129,13 @@ class PlanGrant(NamedTuple):
         start_ns, _, included = self.step_at(time_ns)
         if included.amount == UNLIMITED:
             return UNLIMITED
+        # The timeline doesn't know that a remainder joins this window, so an unchanged allowance keeps its proration here.
+        while (
+            self.fixed_term and included.prorated is None and max(window_start_ns, self.starts_ns) < start_ns
+        ):
+            if (earlier := self.step_at(start_ns - 1))[2].amount != included.amount:
+                break
+            start_ns, _, included = earlier
         own = included.prorated if window_start_ns <= start_ns else None
         amount: int = (included.amount if own is None else own) + total(carried)
         return min(amount, limits.VALUE_MAX)
