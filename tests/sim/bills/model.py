@@ -344,7 +344,7 @@ class Replay:
             if isinstance(source, str):
                 phase = self._pools[account][source].phase
                 return bool(phase.trial) or not phase.terms.is_soft, source == ADD_ON
-            return (True, 0) if source is None else (False, 2)
+            return (True, 0) if source is None else (source < 0, 2)  # moved credits have a hard limit
 
         source, second, *_ = *sorted(sources, key=rank), None, None
         self.drawn.append(Drawn(account, time, source, 0, cost, cost * rank(source)[0], second))
