@@ -121,10 +121,19 @@ async def test_usage_is_on_the_invoice_of_its_period_and_late_usage_is_listed(sh
     assert (await shop.sender()).uninvoiced.examples == ["acme"]
 
 
+CHEAPER = {"base": 1, "cheaper_calls": 1}
 CHANGES = {
-    "classic swap": ("classic", {"prices": {"base": 1, "cheaper_calls": 1}}, [5], {"dropped": 27}),
-    "flexible swap": ("flexible", {"prices": {"base": 1, "cheaper_calls": 1}}, [20, 5], {"late": 7}),
+    "classic swap": ("classic", {"prices": CHEAPER}, [5], {"dropped": 27}),
+    "flexible swap": ("flexible", {"prices": CHEAPER}, [20, 5], {"late": 7}),
     "removed price": ("flexible", {"prices": {"base": 1}}, [20], {"late": 7, "no_price": 5}),
+    "unprorated swap": ("flexible", {"prices": CHEAPER, "prorates": False}, [5], {"dropped": 27}),
+    "unprorated removal": (
+        "flexible",
+        {"prices": {"base": 1}, "prorates": False},
+        [],
+        {"dropped": 27, "no_price": 5},
+    ),
+    "scheduled swap": ("classic", {"schedule": CHEAPER}, [20, 5], {"late": 7}),
     "new anchor": ("classic", {"restarts": True}, [20, 5], {"late": 7}),
     "other base price": ("classic", {"prices": {"large": 1, "calls": 1}}, [32], {}),
     "scheduled end": ("classic", {"cancel_at_period_end": True}, [32], {}),
@@ -145,12 +154,29 @@ async def test_what_a_change_at_stripe_leaves_uninvoiced_is_listed(shop, name, a
     await shop.at("01-20T10:20")
     if change is None or "invoice_now" in change:
         shop.stripe.cancel(subscription, **change or {})
+    elif "schedule" in change:
+        shop.stripe.schedule(subscription, change["schedule"], start_s=shop.stripe.now_s() + 30)
     else:
         shop.stripe.update(subscription, **change)
     await shop.at("01-20T10:21")
     await shop.use(5)
     await shop.at("02-21T00:00")
     assert (shop.invoiced(), await shop.listed()) == (invoiced, listed)
+
+
+async def test_an_invoice_item_that_stripe_lists_late_takes_its_usage_off_the_list(shop):
+    subscription = await shop.subscribe("acme")
+    await shop.use(20)
+    await shop.at("01-20T09:00")
+    await shop.at("01-20T10:29")
+    shop.stripe.update(subscription, CHEAPER)
+    (event,) = [one for one in shop.stripe.objects["event"].values() if one["type"] == "invoiceitem.created"]
+    event["type"] = "unlisted"
+    await shop.at("01-20T10:30")
+    assert await shop.listed() == {"dropped": 20}
+    event["type"] = "invoiceitem.created"
+    await shop.at("01-20T12:00")
+    assert await shop.listed() == {}
 
 
 async def test_a_drop_while_the_server_is_stopped_is_listed_once(shop):

@@ -372,6 +372,8 @@ def test_the_stand_in_has_the_types_of_stripes_library(scene):
     made = scene.subscribe(METERED | {"team": 2}, reference="acme", trial_days=3)
     stripe.update(made, restarts=True)
     stripe.close_dispute(stripe.dispute(made), is_won=False)
+    scene.move("02-01")
+    stripe.update(made, {"team": 2, "price_cheap_calls": 0})
     stripe.transfer_lookup_key("team")
     stripe.schedule(made, METERED)
     stripe.decline(scene.customer)

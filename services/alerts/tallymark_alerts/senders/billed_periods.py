@@ -5,11 +5,15 @@ Stripe bills a meter's usage for each period of a price, and accepts later repor
     the period ends by                       Stripe bills the reports that have arrived
     a renewal, or a scheduled end            when the invoice is finalised, by default an hour later
     a new anchor, or an end with an invoice  at that second
-    a swapped or removed price, flexible     at that second
-    a swapped or removed price, classic      none
+    a swapped or removed price, with a line  at that second
+    the same without a line                  none
     an end without an invoice                none
 
-From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period and …/usage-based/manage-billing-setup.
+Whether a removed price gets a line depends on the billing mode, on a schedule, and on a `proration_behavior` that no event shows.
+The line itself tells: it is an invoice item, or on an invoice, that Stripe creates with the change.
+
+From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period, …/usage-based/manage-billing-setup and
+…/billing-mode/compare.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from tallymark_alerts.senders.subscriptions import Invoice, Item, Snapshot, Subscription
+from tallymark_alerts.senders.subscriptions import Invoice, InvoiceItem, Item, Snapshot, Subscription
 from tallymark_protocol.periods.boundaries import HOUR_NS
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -62,11 +66,10 @@ class History:
         self.has_events = False
         self._states: list[Snapshot] = []
         self._invoices: dict[str, Invoice] = {}
+        self._invoice_items: set[InvoiceItem] = set()
 
     def add(self, subscription: Subscription, *, is_event: bool) -> None:
         """Add a later state."""
-        if subscription.is_flexible is None:
-            subscription = subscription._replace(is_flexible=self.subscription.is_flexible)
         self.subscription, self.has_events = subscription, is_event
         if not self._states and subscription.former is not None:
             self._states.append(subscription.former)
@@ -77,9 +80,12 @@ class History:
         """Drop the states. The caller adds at least one."""
         self._states.clear()
 
-    def add_invoice(self, invoice: Invoice) -> None:
-        """Add an invoice, or its later state."""
-        self._invoices[invoice.id] = invoice
+    def add_invoice(self, invoice: Invoice | InvoiceItem) -> None:
+        """Add an invoice, its later state, or an item of the next one."""
+        if isinstance(invoice, Invoice):
+            self._invoices[invoice.id] = invoice
+        else:
+            self._invoice_items.add(invoice)
 
     def forget(self, before_ns: int) -> None:
         """Drop the states and the invoices of periods that have ended before an instant."""
@@ -89,6 +95,9 @@ class History:
         ):
             del self._states[0]
         self._invoices = {one.id: one for one in self._invoices.values() if one.created_ns >= before_ns}
+        self._invoice_items = {
+            one for one in self._invoice_items if one.created_ns >= before_ns - _INVOICE_NS
+        }
 
     @property
     def scheduled_ends(self) -> list[int]:
@@ -137,10 +146,22 @@ class History:
                 deadline_ns = self._deadline(end_ns, is_scheduled=end_ns >= item.period.end_ns)
             else:
                 end_ns = after.time_ns
-                deadline_ns = end_ns if self.subscription.is_flexible else DROPPED
+                deadline_ns = self._removal_deadline(item, end_ns)
             yield BilledPeriod(
                 item.meter, starts[item.price], end_ns, TIME_END_NS if before.is_trial else deadline_ns
             )
+
+    def _removal_deadline(self, item: Item, removed_ns: int) -> int:
+        """Return until when reports count for a price that is removed inside its period."""
+        is_pending = any(
+            one.price == item.price and abs(one.created_ns - removed_ns) <= _INVOICE_NS
+            for one in self._invoice_items
+        )
+        if is_pending or not self.has_events:
+            return removed_ns
+        invoice = self._invoice_at(removed_ns)
+        is_invoiced = invoice is not None and item.price in invoice.prices
+        return self._deadline(removed_ns, is_scheduled=False) if is_invoiced else DROPPED
 
     def _last_deadline(self, item: Item, ended_ns: int) -> int:
         is_scheduled = ended_ns >= item.period.end_ns or not self.has_events

@@ -15,7 +15,7 @@ from tallymark_alerts.senders.billed_periods import GRACE_NS_MAX, BilledPeriod, 
 from tallymark_alerts.senders.error_reports import KEPT_NS
 from tallymark_alerts.senders.ports import Outlet
 from tallymark_alerts.senders.stripe_queries import OVERLAP_NS, UntoldError, ask, wait_ns_of
-from tallymark_alerts.senders.subscriptions import Invoice, StripeEvent, Subscription
+from tallymark_alerts.senders.subscriptions import StripeEvent, Subscription
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.limits import SENDER_AGE_DAYS_MAX
 from tallymark_protocol.periods.boundaries import DAY_NS
@@ -103,7 +103,6 @@ class StripePeriods:
         self.polled_ns = now_ns
         for customer in changed:
             self._derive(customer, now_ns)
-        await self._read_modes(now_ns)
 
     async def _subscriptions(self, renewed: Period | None, now_ns: int) -> list[Subscription]:
         path = partial(subscriptions.subscriptions_path, renewed)
@@ -153,7 +152,7 @@ class StripePeriods:
             if isinstance(about, Subscription):
                 times[self._add(about, is_event=True)] = time_ns
         for _, time_ns, about in new:
-            if isinstance(about, Invoice) and (history := self._histories.get(about.subscription)):
+            if not isinstance(about, Subscription) and (history := self._histories.get(about.subscription)):
                 history.add_invoice(about)
                 customer = history.subscription.customer
                 times[customer] = max(time_ns, times.get(customer, 0))
@@ -167,16 +166,6 @@ class StripePeriods:
             self._by_customer.setdefault(subscription.customer, []).append(self._histories[subscription.id])
         self._histories[subscription.id].add(subscription, is_event=is_event)
         return subscription.customer
-
-    async def _read_modes(self, now_ns: int) -> None:
-        """Read the billing modes that events of an old API version lack. Only a metered price depends on the mode."""
-        for customer in self.news:
-            for history in self._by_customer[customer]:
-                known = history.subscription
-                if known.is_flexible is None and any(one.meter for one in self._periods[customer]):
-                    body = await ask(self._outlet, subscriptions.subscription_path(known.id))
-                    history.subscription = known._replace(is_flexible=subscriptions.read_is_flexible(body))
-                    self._derive(customer, now_ns)
 
     def _derive(self, customer: str, now_ns: int) -> None:
         histories, oldest_ns = self._by_customer[customer], now_ns - _REMEMBERED_NS

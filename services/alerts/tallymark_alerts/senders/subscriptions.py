@@ -1,14 +1,14 @@
 """Reads the states of subscriptions, and their invoices, from Stripe's lists. Pure.
 
 See https://docs.stripe.com/api/subscriptions/list and https://docs.stripe.com/api/events/list. An event has the API version of
-its creation. Before the version 2025-03-31.basil, the period belongs to the subscription and not to its items, and an invoice
-names its subscription directly.
+its creation. Before the version 2025-03-31.basil, the period belongs to the subscription and not to its items, and invoices and
+invoice items name their subscription and their price directly.
 """
 
 from __future__ import annotations
 
 from typing import Final, Generic, NamedTuple, TypeVar
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -19,6 +19,7 @@ _SUBSCRIPTION_TYPES: Final = tuple(
     f"customer.subscription.{one}" for one in ("created", "updated", "deleted")
 )
 _INVOICE_TYPES: Final = ("invoice.created", "invoice.finalized")
+_INVOICE_ITEM_TYPE: Final = "invoiceitem.created"
 _PAGE: Final = 100  # entries of a page, which Stripe allows at most
 
 T = TypeVar("T")
@@ -50,7 +51,6 @@ class Subscription(NamedTuple):
     customer: str
     start_ns: int
     is_backdated: bool
-    is_flexible: bool | None  # its billing mode; None: the API version doesn't say
     state: Snapshot
     former: Snapshot | None = None  # the state before an event that has changed the items or their periods
 
@@ -63,14 +63,24 @@ class Invoice(NamedTuple):
     created_ns: int
     has_grace: bool  # whether it bills the usage that arrives until it is finalised
     finalises_ns: int  # when it was finalised, or is scheduled to be; 0: neither
+    prices: frozenset[str]  # of the lines that the event shows
+
+
+class InvoiceItem(NamedTuple):
+    """A line that waits for a subscription's next invoice."""
+
+    id: str
+    subscription: str
+    created_ns: int
+    price: str
 
 
 class StripeEvent(NamedTuple):
-    """An event about a subscription or its invoice."""
+    """An event about a subscription, or about what it bills."""
 
     id: str
     time_ns: int
-    about: Subscription | Invoice
+    about: Subscription | Invoice | InvoiceItem
 
 
 class _Recurring(msgspec.Struct):
@@ -94,10 +104,6 @@ class _Page(msgspec.Struct, Generic[T]):
     has_more: bool = False
 
 
-class _Mode(msgspec.Struct):
-    type: str = ""
-
-
 class _Changeable(msgspec.Struct, kw_only=True):
     """The fields of a subscription that an event's `previous_attributes` may have."""
 
@@ -114,7 +120,6 @@ class _Subscription(_Changeable):
     created: int = 0
     start_date: int = 0
     ended_at: int | None = None
-    billing_mode: _Mode | None = None
 
 
 class _Details(msgspec.Struct):
@@ -129,12 +134,33 @@ class _Transitions(msgspec.Struct):
     finalized_at: int | None = None
 
 
+class _PriceDetails(msgspec.Struct):
+    price: str = ""
+
+
+class _Pricing(msgspec.Struct):
+    price_details: _PriceDetails | None = None
+
+
+class _Line(msgspec.Struct, kw_only=True):
+    price: _Price | None = None
+    pricing: _Pricing | None = None
+
+
+class _InvoiceItem(_Line):
+    id: str
+    date: int
+    subscription: str | None = None
+    parent: _Parent | None = None
+
+
 class _Invoice(msgspec.Struct):
     id: str
     created: int
     billing_reason: str | None = None
     subscription: str | None = None
     parent: _Parent | None = None
+    lines: _Page[_Line] | None = None
     automatically_finalizes_at: int | None = None
     status_transitions: _Transitions = msgspec.field(default_factory=_Transitions)
 
@@ -171,21 +197,10 @@ def read_subscriptions(now_ns: int, body: bytes) -> tuple[list[Subscription], st
     return [_subscription(one, now_ns) for one in page.data], following
 
 
-def subscription_path(subscription_id: str) -> str:
-    """Return the path of one subscription."""
-    return f"/v1/subscriptions/{quote(subscription_id, safe='')}"
-
-
-def read_is_flexible(body: bytes) -> bool:
-    """Return whether a subscription has the flexible billing mode. Raises RemoteProtocolError."""
-    return bool(_subscription(_decode(body, _Subscription), 0).is_flexible)
-
-
 def events_path(start_ns: int, after: str) -> str:
     """Return the path of a page of events from an instant on, the newest first."""
-    asked: dict[str, object] = {
-        f"types[{number}]": name for number, name in enumerate((*_SUBSCRIPTION_TYPES, *_INVOICE_TYPES))
-    }
+    types = (*_SUBSCRIPTION_TYPES, *_INVOICE_TYPES, _INVOICE_ITEM_TYPE)
+    asked: dict[str, object] = {f"types[{number}]": name for number, name in enumerate(types)}
     return f"/v1/events?{_query({**asked, 'created[gte]': start_ns // SECOND_NS}, after)}"
 
 
@@ -195,11 +210,13 @@ def read_events(body: bytes) -> tuple[list[StripeEvent], str]:
     found = []
     for event in page.data:
         time_ns, data = event.created * SECOND_NS, event.data
-        about: Subscription | Invoice | None = None
+        about: Subscription | Invoice | InvoiceItem | None = None
         if event.type in _SUBSCRIPTION_TYPES:
             about = _changed(_decode(data.object, _Subscription), data.previous_attributes, time_ns)
         elif event.type in _INVOICE_TYPES:
             about = _invoice(_decode(data.object, _Invoice))
+        elif event.type == _INVOICE_ITEM_TYPE:
+            about = _invoice_item(_decode(data.object, _InvoiceItem))
         if about is not None:
             found.append(StripeEvent(event.id, time_ns, about))
     return found, page.data[-1].id if page.has_more and page.data else ""
@@ -222,7 +239,6 @@ def _subscription(one: _Subscription, time_ns: int) -> Subscription:
         one.customer,
         start_s * SECOND_NS,
         is_backdated=start_s < one.created,
-        is_flexible=None if one.billing_mode is None else one.billing_mode.type == "flexible",
         state=_snapshot(one, time_ns),
     )
 
@@ -245,9 +261,7 @@ def _snapshot(one: _Subscription, time_ns: int) -> Snapshot:
 
 
 def _invoice(one: _Invoice) -> Invoice | None:
-    details = one.parent and one.parent.subscription_details
-    subscription = details.subscription if details else one.subscription
-    if not subscription:
+    if not (subscription := _subscription_id(one)):
         return None
     return Invoice(
         one.id,
@@ -255,7 +269,24 @@ def _invoice(one: _Invoice) -> Invoice | None:
         one.created * SECOND_NS,
         has_grace=one.billing_reason == "subscription_cycle",
         finalises_ns=(one.status_transitions.finalized_at or one.automatically_finalizes_at or 0) * SECOND_NS,
+        prices=frozenset(map(_price_id, one.lines.data if one.lines else ())),
     )
+
+
+def _invoice_item(one: _InvoiceItem) -> InvoiceItem | None:
+    subscription = _subscription_id(one)
+    return InvoiceItem(one.id, subscription, one.date * SECOND_NS, _price_id(one)) if subscription else None
+
+
+def _subscription_id(one: _Invoice | _InvoiceItem) -> str | None:
+    details = one.parent and one.parent.subscription_details
+    return details.subscription if details else one.subscription
+
+
+def _price_id(line: _Line) -> str:
+    if line.pricing and line.pricing.price_details:
+        return line.pricing.price_details.price
+    return line.price.id if line.price else ""
 
 
 def _query(asked: dict[str, object], after: str) -> str:

@@ -85,17 +85,21 @@ class StripeAccount(Objects):
         prices: Mapping[str, int] | None = None,
         *,
         restarts: bool = False,
+        prorates: bool = True,
         **fields: Any,
     ) -> None:
         """Change a subscription's prices or fields, such as `cancel_at_period_end`, `cancel_at` or `pause_collection`.
 
-        `restarts` resets the billing cycle anchor, and ends a trial. A test may also force a `status`.
+        `restarts` resets the billing cycle anchor, and ends a trial. Without `prorates`, `proration_behavior` is `none`.
+        A test may also force a `status`.
         """
         self.catch_up()
         if fields.get("status") == "canceled":
             self.cancel(subscription)
         else:
-            self.subscriptions.update(subscription, prices, restarts=restarts, fields=fields)
+            self.subscriptions.update(
+                subscription, prices, restarts=restarts, fields=fields, prorates=prorates
+            )
 
     def cancel(self, subscription: Object, *, invoice_now: bool = False) -> None:
         """End a subscription now. Only `invoice_now` bills the usage of its last period."""

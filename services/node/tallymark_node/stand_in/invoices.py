@@ -78,9 +78,13 @@ class Invoices:
         }
 
     def add_pending(self, subscription: Object, line: Object) -> None:
-        """Count a metered line now, and put it on the subscription's next invoice."""
+        """Count a metered line now, and create an invoice item that puts it on the subscription's next invoice."""
         self._count(subscription["customer"], line)
         self._pending[subscription["id"]].append(line)
+        item = {name: line[name] for name in ("amount", "period", "pricing", "quantity")}
+        item |= {"id": self._stored.new_id("ii"), "object": "invoiceitem", "date": self._stored.time_s}
+        item |= {"customer": subscription["customer"], "parent": _parent(subscription)}
+        self._stored.emit("invoiceitem.created", item)
 
     def create(self, subscription: Object, reason: str, lines: list[Object]) -> Object:
         """Create a subscription's latest invoice as a draft. The caller passes it to `issue` after the subscription's event."""
@@ -88,10 +92,7 @@ class Invoices:
             "invoice",
             "in",
             customer=subscription["customer"],
-            parent={
-                "type": "subscription_details",
-                "subscription_details": {"subscription": subscription["id"]},
-            },
+            parent=_parent(subscription),
             billing_reason=reason,
             status="draft",
             status_transitions={"finalized_at": None, "paid_at": None},
@@ -197,6 +198,10 @@ class Invoices:
     def _retry(self, invoice: Object) -> None:
         if invoice["status"] == "open" and self.subscription_of(invoice)["status"] != "canceled":
             self._collect(invoice)
+
+
+def _parent(subscription: Object) -> Object:
+    return {"type": "subscription_details", "subscription_details": {"subscription": subscription["id"]}}
 
 
 def charge(stored: Objects, customer: str | None, amount: int) -> Object:

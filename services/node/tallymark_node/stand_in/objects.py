@@ -22,7 +22,9 @@ Object = dict[str, Any]
 API_VERSION: Final = "2026-12-16.endive"
 EVENTS_KEPT_S: Final = 30 * DAY_S
 
-_ITEM_PERIODS_VERSION: Final = "2025-03-31"  # earlier versions have the period on the subscription
+_ITEM_PERIODS_VERSION: Final = (
+    "2025-03-31"  # earlier ones have the period on the subscription, and no `parent`
+)
 _PERIOD: Final = ("current_period_start", "current_period_end")
 _EMBEDDED_MAX: Final = 10  # entries of a list inside an object
 _KINDS: Final = (
@@ -153,6 +155,10 @@ class Objects:
             del copy["billing_mode"]
             for item in copy["items"]["data"]:
                 copy |= {name: item.pop(name) for name in _PERIOD}
+        if copy["object"] in {"invoice", "invoiceitem"} and self.api_version < _ITEM_PERIODS_VERSION:
+            copy["subscription"] = copy.pop("parent")["subscription_details"]["subscription"]
+            for line in copy["lines"]["data"] if "lines" in copy else [copy]:
+                line["price"] = self.objects["price"][line.pop("pricing")["price_details"]["price"]]
         return copy
 
 

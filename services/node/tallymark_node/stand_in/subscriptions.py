@@ -7,8 +7,9 @@ From https://docs.stripe.com/billing/subscriptions/overview, …/subscription-sc
 - A subscription may begin with an anchor that is at most one interval after its start, or after its trial. The period up to the
   anchor is then short (https://docs.stripe.com/billing/subscriptions/billing-cycle).
 - A change to another interval resets the billing cycle anchor.
-- If a metered price is removed or swapped inside a period, the classic billing mode drops the usage so far. The flexible mode
-  bills the meter events that have arrived at the change. A new metered price bills from the change on.
+- If a metered price is removed or swapped inside a period, the classic billing mode drops the usage so far, or invoices it
+  if a schedule makes the change. The flexible mode creates an invoice item for the meter events that have arrived, unless
+  `proration_behavior` is `none`. A new metered price bills from the change on.
 - Only the flexible mode allows prices with different intervals.
 """
 
@@ -90,6 +91,7 @@ class Subscriptions:
         *,
         restarts: bool,
         fields: Mapping[str, Any],
+        prorates: bool = True,
     ) -> None:
         """Change a subscription's prices or fields. `restarts` resets its billing cycle anchor, and ends its trial."""
         if prices:
@@ -100,7 +102,7 @@ class Subscriptions:
             if restarts:
                 invoice = self._restart(subscription, prices)
             elif prices:
-                self._swap(subscription, prices)
+                self._swap(subscription, prices, prorates=prorates)
             subscription |= fields
             if "cancel_at_period_end" in fields or subscription["cancel_at_period_end"]:
                 is_ending = subscription["cancel_at_period_end"]
@@ -192,8 +194,10 @@ class Subscriptions:
         former = {_interval(item["price"]) for item in _items(subscription)}
         return former != {_interval(self._prices.recurring(name)) for name in prices}
 
-    def _swap(self, subscription: Object, prices: Mapping[str, int]) -> None:
-        """Change the prices inside the running periods."""
+    def _swap(
+        self, subscription: Object, prices: Mapping[str, int], *, prorates: bool = True
+    ) -> list[Object]:
+        """Change the prices inside the running periods. Return the lines of usage that get no invoice item."""
         former = _items(subscription)
         by_interval = {_interval(item["price"]): item for item in former}
         self.set_items(
@@ -202,10 +206,13 @@ class Subscriptions:
         for item in _items(subscription):
             peer = by_interval.get(_interval(item["price"]), item)
             item |= {name: peer[name] for name in ("current_period_start", "current_period_end")}
-        if subscription["billing_mode"]["type"] == "flexible":
-            kept = {item["id"] for item in _items(subscription)}
-            for line in self._usage_lines(subscription, [item for item in former if item["id"] not in kept]):
-                self.invoices.add_pending(subscription, line)
+        kept = {item["id"] for item in _items(subscription)}
+        lines = self._usage_lines(subscription, [item for item in former if item["id"] not in kept])
+        if subscription["billing_mode"]["type"] == "classic" or not prorates:
+            return lines
+        for line in lines:
+            self.invoices.add_pending(subscription, line)
+        return []
 
     def _restart(
         self, subscription: Object, prices: Mapping[str, int] | None, reason: str = "subscription_update"
@@ -289,10 +296,9 @@ class Subscriptions:
             subscription["status"] = "active"
         for item in ended:
             item["current_period_start"] = now_s  # its usage is billed, so a swap finds none
-        if prices:
-            self._swap(subscription, prices)
+        removed = self._swap(subscription, prices) if prices else []
         if not ended:
-            return None
+            return self.invoices.create(subscription, "subscription_update", removed) if removed else None
         beginning = [item for item in _items(subscription) if item["current_period_end"] <= now_s]
         return self.invoices.create(
             subscription, "subscription_cycle", lines + self._begin_periods(subscription, beginning)
