@@ -5,6 +5,7 @@ import contextlib
 import datetime as dt
 import decimal
 import importlib
+import re
 import typing
 from urllib.parse import urlencode
 
@@ -12,7 +13,11 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from click.testing import CliRunner
 
+from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
+from tallymark_node import config, dev
+from tallymark_node.main import cli
 from tallymark_node.stand_in import server
 from tallymark_node.stand_in.account import StripeAccount
 from tallymark_node.stand_in.api import KEY, LISTS, Api
@@ -326,6 +331,51 @@ async def test_the_commands_stand_in_renews_by_itself_when_the_test_clock_has_mo
         "customer.subscription.updated",
         29 * 86_400,
     )
+
+
+@pytest.mark.long
+async def test_the_printed_settings_and_command_send_overage_to_an_invoice(tmp_path, monkeypatch):
+    said, made, build = asyncio.Queue(), [], server.StandIn
+    monkeypatch.setattr(
+        server, "StandIn", lambda *given, **named: made.append(build(*given, **named)) or made[0]
+    )
+    serving = asyncio.create_task(server.serve(0, "", said.put_nowait))
+    text = (await said.get()).replace("\\\n", "")
+    export, command = (
+        next(one for one in text.splitlines() if word in one) for word in ("export", "senders")
+    )
+    own = {"port": 0, "data_dir": str(tmp_path), "partition_count": 1, "test_clock": "2040-01-05"}
+    settings = config.load(None, dict(one.split("=") for one in export.split()[1:]), own)
+
+    async def act(action, **form):
+        async with aiohttp.request(
+            "POST", f"{made[0].url}/{action}", data={"account": "acme", **form}
+        ) as response:
+            return await response.text()
+
+    try:
+        async with dev.running(settings) as node, AsyncClient(node.address) as client:
+            made[0].webhook_url = f"http://{node.api_address}/v1/stripe/webhook"
+            await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
+            await client.features.create(Feature("api", [Draw("calls")]))
+            await client.plans.create(
+                Plan("pro", {"api": Allowance(50, limit="soft")}, stripe_prices=["price_pro"])
+            )
+            arguments, environment = command.split()[1:], {"TALLYMARK_SERVER": node.address}
+            result = await asyncio.to_thread(CliRunner().invoke, cli, arguments, env=environment)
+            assert result.exit_code == 0, result.output
+            await act("subscribe", price="price_pro")
+            await client.advance_clock(days=1)
+            await client.ingest(Event("acme", "calls", 57))
+            await client.advance_clock(hours=2)
+            assert await act("usage") == "reported for acme: 7\n"
+            await client.advance_clock(months=1)
+            invoiced = (await act("usage")).splitlines()[1]
+            assert re.fullmatch(r"invoiced from 2040-01-0\S+ to 2040-02-0\S+: 7", invoiced)
+    finally:
+        serving.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await serving
 
 
 # ---------------------------------------------------------------- the types of Stripe's library

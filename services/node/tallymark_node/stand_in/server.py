@@ -23,6 +23,8 @@ __all__ = ["KEY", "LISTS", "WEBHOOK_SECRET", "StandIn", "serve"]
 
 WEBHOOK_SECRET: Final = "whsec_stand_in"  # noqa: S105 - the stand-in's is public
 
+_EVENT_NAME: Final = "api_requests"  # of the meter for which each subscription of an action has a price
+_METERED_PRICE: Final = f"price_{_EVENT_NAME}"
 _TICK_S: Final = 1.0  # between two looks at the clock
 
 
@@ -124,6 +126,7 @@ class StandIn:
         )
         if not is_valid or ("price" in form) != (path in {"/subscribe", "/buy"}):
             raise web.HTTPBadRequest(text=_ACTIONS.format(url=self.url))
+        _create_meter(stripe)
         customer = self._customers[name] = self._customers.get(name) or stripe.customer()
         own = {
             kind: [one for one in found.values() if one.get("customer") == customer]
@@ -133,18 +136,37 @@ class StandIn:
         bought = [one for one in own["checkout.session"] if one["payment_intent"]]
         prices = {form.get("price", ""): int(quantity)}
         if path == "/subscribe" and running:
-            stripe.update(running[-1], prices)
+            stripe.update(running[-1], prices | {_METERED_PRICE: 0})
         elif path == "/subscribe":
-            stripe.subscribe(customer, prices, reference=name)
+            stripe.subscribe(customer, prices | {_METERED_PRICE: 0}, reference=name)
         elif path == "/buy":
             stripe.buy(customer, prices, reference=name)
         elif path == "/cancel" and running:
             stripe.update(running[-1], status="canceled")
         elif path == "/refund" and bought:
             stripe.refund(bought[-1])
+        elif path == "/usage":
+            return self._usage_of(name, customer)
         else:
             raise web.HTTPNotFound(text=f"there is nothing to {path[1:]}\n{_ACTIONS.format(url=self.url)}")
         return f"{name} is the customer {customer}"
+
+    def _usage_of(self, name: str, customer: str) -> str:
+        total = sum(one.value for one in self.account.meters.events[customer])
+        lines = [
+            f"invoiced from {_shown(one.start_s)} to {_shown(one.end_s)}: {one.quantity:,}"
+            for one in self.account.invoices.usage[customer]
+        ]
+        return "\n".join([f"reported for {name}: {total:,}", *lines])
+
+
+def _shown(time_s: int) -> str:
+    return f"{dt.datetime.fromtimestamp(time_s, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _create_meter(account: StripeAccount) -> None:
+    if _METERED_PRICE not in account.objects["price"]:
+        account.price(_METERED_PRICE, meter=_EVENT_NAME)
 
 
 _ACTIONS: Final = """Act as a customer. PRICE is one of a plan's stripe_prices:
@@ -152,7 +174,11 @@ _ACTIONS: Final = """Act as a customer. PRICE is one of a plan's stripe_prices:
   curl {url}/cancel -d account=acme
   curl {url}/buy -d account=acme -d price=PRICE
   curl {url}/refund -d account=acme
+  curl {url}/usage -d account=acme
 """
+_SENDER: Final = """Each subscription bills the meter {event_name}. To send it the overage of the feature api:
+  tallymark senders create tallymark.overage.api --event-name {event_name} --kind stripe \\
+    --url {url}/v1/billing/meter_events --secret {key}"""
 
 
 async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None:
@@ -160,12 +186,15 @@ async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None
     clock = RealClock()
     account = StripeAccount(lambda: clock.now_ns() // 10**9 + stand_in.ahead_s, secret_bytes(4).hex())
     stand_in: StandIn = StandIn(account, webhook_url, keeps_time=True)
+    _create_meter(account)
     try:
         await stand_in.start(port)
         say(
             f"A stand-in for Stripe runs at {stand_in.url}, and sends events to {webhook_url}. Start the server with:\n"
             f"  export TALLYMARK_STRIPE_URL={stand_in.url} TALLYMARK_STRIPE_KEY={KEY} "
-            f"TALLYMARK_STRIPE_WEBHOOK_SECRET={WEBHOOK_SECRET}\n{_ACTIONS.format(url=stand_in.url)}"
+            f"TALLYMARK_STRIPE_WEBHOOK_SECRET={WEBHOOK_SECRET} TALLYMARK_WEBHOOK_ALLOW_PRIVATE=true\n"
+            + _ACTIONS.format(url=stand_in.url)
+            + _SENDER.format(url=stand_in.url, event_name=_EVENT_NAME, key=KEY)
         )
         while True:
             await asyncio.sleep(_TICK_S)
