@@ -168,11 +168,11 @@ async def test_an_invoice_item_that_stripe_lists_late_takes_its_usage_off_the_li
     subscription = await shop.subscribe("acme")
     await shop.use(20)
     await shop.at("01-20T09:00")
-    await shop.at("01-20T10:29")
+    await shop.at("01-20T09:55")
     shop.stripe.update(subscription, CHEAPER)
     (event,) = [one for one in shop.stripe.objects["event"].values() if one["type"] == "invoiceitem.created"]
     event["type"] = "unlisted"
-    await shop.at("01-20T10:30")
+    await shop.at("01-20T10:01")
     assert await shop.listed() == {"dropped": 20}
     event["type"] = "invoiceitem.created"
     await shop.at("01-20T12:00")
@@ -303,6 +303,40 @@ async def test_excess_that_becomes_payable_in_a_closed_bill_is_billed_once(shop,
     assert await open_overage(shop) == 180 - sent
     await shop.at(f"{day}T01:00")
     assert reported(shop) == sent
+
+
+async def adjusted_lines(shop):
+    """Return by settlement, and by plan, the differences of the overage and of its part over a hard limit."""
+    return {
+        one.settled_by: {
+            line.plan: (part.over, part.over_hard_limit) for line in one.plans for part in line.features
+        }
+        for one in await shop.client.adjustments.list(OVERAGE, settled=True)
+    }
+
+
+@pytest.mark.parametrize(("limit", "open_line"), [("soft", (7, 0)), ("hard", (7, 7))])
+async def test_the_open_and_the_sent_part_of_an_adjustment_have_their_own_plan_lines(shop, limit, open_line):
+    """The first two plans' hours are too old to report. Both parts come from one review."""
+    await shop.client.senders.set_customers({"acme": shop.stripe.customer("cus_acme")})
+    for plan, own_limit, day in (("first", limit, "06"), ("second", "soft", "08"), ("third", "soft", "25")):
+        await shop.client.plans.create(Plan(plan, {"api": Allowance(0, limit=own_limit)}))
+        await shop.at(f"01-{day}T00:00")
+        await shop.client.subscribe("acme", plan, when="now")
+        await shop.use(1)
+    await shop.at("02-20T00:00")
+    await shop.client.close_bills((await shop.client.bill("acme", "last")).month)
+    before = reported(shop)
+    late = {"01-07": 7, "01-09": 3, "02-04": 11}
+    await shop.client.ingest(
+        [Event("acme", "calls", amount, moment(f"{day}T12:00")) for day, amount in late.items()]
+    )
+    await shop.at("02-20T01:00")
+    assert await adjusted_lines(shop) == {
+        None: {"first": open_line, "second": (3, 0)},
+        "sender": {"third": (11, 0)},
+    }
+    assert reported(shop) - before == 11
 
 
 async def test_a_sender_of_adjustments_reports_only_payable_overage(shop):
