@@ -70,6 +70,7 @@ class Options(calls.Options, kw_only=True):
     rounds: int = 6  # some weeks apart
     steps: int = 5  # of a history in each round
     plans: bool = True  # whether accounts subscribe
+    sender: bool = True  # whether a sender reports the metric "sum", which takes a quarter of the time
     metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
 
 
@@ -190,7 +191,8 @@ class BillSimulation(CallSimulation):
             event_name="usage", name="", account_ids=[], accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="",
             start_ns=to_ns(_START.replace(hour=0) - 40 * DAY), created_at_ns=EPOCH_NS,
         )  # fmt: skip
-        await coordinator.put(SENDERS + _SENDER_ID.encode(), msgspec.msgpack.encode(self._sender))
+        if self.options.sender:
+            await coordinator.put(SENDERS + _SENDER_ID.encode(), msgspec.msgpack.encode(self._sender))
         for history in self._histories:
             for account in history.facts.accounts:
                 self._numbers[account] = str(await client.account_number(account, registers=True))
@@ -261,7 +263,7 @@ class BillSimulation(CallSimulation):
             await asyncio.sleep(1)
         usage = ClusterUsage(_SENDER_ID, self._sender, client)
         clock = self.cluster.auditor._clock
-        while True:  # a new process compares all hours
+        while self.options.sender:  # a new process compares all hours
             reporter = Reporter(
                 _SENDER_ID, self._sender, UTC, usage, self._receiver, None, clock, self._new_rng()
             )
@@ -388,7 +390,8 @@ class BillSimulation(CallSimulation):
                     expected |= self._expected(history, drawn, account, month)
                     names.add(history.facts.name(account, month))
             await self._check_statements(history)
-            self._check_reports(history, adjustments)
+            if self.options.sender:
+                self._check_reports(history, adjustments)
         for subject, one in adjustments:
             self._counts[f"settled_by_{one.settlement and one.settlement.way}"] += 1
             if one.settlement is None or one.settlement.way == "sender":
