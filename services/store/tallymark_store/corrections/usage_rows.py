@@ -127,7 +127,8 @@ class Measurement:
         stored: defaultdict[int, list[UsageRow]] = defaultdict(list)
         for number, account in enumerate(self._stored["account"].tolist()):
             start_ns, _, last_ns, source, cost, over, withheld = read_usage_row(self._stored, number)
-            if cost or over:
+            # A row without a cost counts too: the void of another row's event may have cancelled its cost.
+            if cost or over or start_ns <= last_ns:
                 stored[account].append(UsageRow(start_ns, start_ns, last_ns, source, -cost, -over, -withheld))
         for account, rows in stored.items():
             period, within = self._times[account], list[UsageRow]()

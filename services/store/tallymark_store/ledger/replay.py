@@ -281,7 +281,8 @@ class _Replayer:
         unmeasured_count = len(self._unmeasured)
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
-            if spans_change and row.cost and self._is_measurable(row):
+            # While a row waits to be measured, the voids of its events go to later rows, whose costs they may cancel.
+            if spans_change and (row.cost or self._unmeasured) and self._is_measurable(row):
                 from_ns = row.start_ns if row.source == UNMEASURED else interval.end_ns
                 self._unmeasured.append(Period(from_ns, row.last_ns + 1))
                 kept.append(row._replace(end_ns=row.start_ns))  # later events go to other rows
