@@ -119,10 +119,13 @@ def _revise(ledger: Ledger, row: int, difference: int, offset: int) -> None:
     grant = ledger.tables.keep_grant(offset, row)
     account, place, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
     former = [one for one in ledger.notes.former_terms(account, place) if one.grant == made]
-    same = list(takewhile(lambda one: one.amount == former[0].amount, former))
+    # A move ends that time, also if earlier revisions have left the amount at the 0 that the move sets.
+    moves = [one.offset for one in ledger.notes.of(account, place, Moved) if one.grant == made]
+    before_move = (one for one in former if not moves or one.offset <= moves[0])
+    same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
     if same:
         ledger.notes.add(Revised(offset, account, place, made, same[-1].until_ns, difference))
-    if len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
+    if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
         grant["amount"] = revised_amount(int(grant["amount"]), difference)
     if place in ledger.versions.beginnings:
         ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
