@@ -1,5 +1,6 @@
 """Paid terms on the test clock: what a business expects of anchors, trials, pauses and changes of subscriptions."""
 
+import asyncio
 import contextlib
 import datetime as dt
 import itertools
@@ -21,6 +22,7 @@ from tallymark import (
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.fold import rules
 from tallymark_store.replication import fitness
 
@@ -362,6 +364,48 @@ async def test_a_prorated_amount_lasts_through_a_change_in_a_contracts_last_hour
         await shop.subscribe("acme", "pro", when=at("04-16"), first_month="prorated", ends_at=at("05-02"))
         await shop.subscribe("acme", "renamed", ends_at=at("05-02"))
         assert await shop.left("acme") == 150
+
+
+@pytest.mark.parametrize("changes_again", [False, True])
+async def test_a_void_just_after_a_backdated_change_cancels_no_other_event(
+    business, monkeypatch, changes_again
+):
+    monkeypatch.setattr(LedgerRecounts, "run", lambda _: asyncio.Event().wait())  # only reads measure
+    plans = (Plan(code, {"api": soft(amount)}) for code, amount in (("small", 0), ("pro", 100), ("max", 200)))
+    async with business("04-20 00:00", *plans) as shop:
+        await shop.subscribe("acme", "small", when=at("04-01"))
+        await shop.client.ingest(Event("acme", "calls", 7, at("04-10"), id="voided"))
+        await shop.subscribe("acme", "pro", when=at("04-05"))
+        await shop.client.ingest(Event("acme", "calls", 7, at("04-15")))
+        await shop.void("acme", "calls", id="voided")
+        if changes_again:
+            await shop.subscribe("acme", "max", when=at("04-12"))
+        assert await shop.billed("acme", "04") == (7, 0)
+
+
+async def test_credits_that_were_used_up_at_a_separation_return_when_they_are_refilled(business):
+    async with business("04-20 00:00", Plan("pro", {"api": soft(1)})) as shop:
+        await shop.grant("team", "api", 50, id="pack", starts_at=at("04-01"))
+        await shop.client.ingest([Event(one, "calls", 0, at("04-10"), id="late") for one in ("acme", "team")])
+        await shop.accounts.join("team", into="acme")
+        await shop.amend("team", "calls", id="late", value=50)
+        assert await shop.left("acme") == 0
+        await shop.accounts.separate("team")
+        await shop.use("acme", 20)
+        await shop.void("team", "calls", id="late")
+        assert (await shop.left("acme"), await shop.left("team")) == (0, 50)
+
+
+async def test_usage_before_a_pause_draws_by_the_end_that_a_later_anchor_gives_the_month(business):
+    plans = Plan("pro", {"api": soft(100)}), Plan("extra", {"api": soft(50)}, kind="add_on")
+    async with business("04-01 00:00", *plans) as shop:
+        await shop.subscribe("acme", "pro", anchor=at("04-20"))
+        await shop.subscribe("acme", "extra", anchor=at("04-01"))
+        await shop.use("acme", 50)
+        await shop.pause("acme", "extra"), await shop.resume("acme", "extra")
+        await shop.subscribe("acme", "extra", anchor=at("04-10"))
+        await shop.move_to("04-11 00:00")
+        assert await shop.left("acme") == 100 + 50
 
 
 async def test_a_seat_changes_only_the_seats(business):

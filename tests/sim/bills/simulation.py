@@ -60,6 +60,7 @@ from .timelines import Version
 _SENDER_ID = "snd_0123456789abcdef"
 _START = from_ns(EPOCH_NS) - 20 * DAY  # of all usage
 _FAILOVERS = ("power", "kill", "kill_in_write", "isolate", "end_lease", "checkpoint")
+_FOLLOW_S = 7  # three polls of moved credits
 _BACKFILL_ROUND, _ERASURE_ROUND = 1, 3
 
 
@@ -251,6 +252,8 @@ class BillSimulation(CallSimulation):
     async def _settle(self) -> None:
         """Wait until moved credits have followed and no operation runs, and have the sender report."""
         client = self._client
+        if any(one.facts.moves for one in self._histories):
+            await asyncio.sleep(_FOLLOW_S)  # no balance shows whether expired credits have followed
         while True:
             try:
                 await self._check_left()

@@ -288,8 +288,13 @@ class _Group:
         self._begin(self._start(fact), fact)
         if was_on_trial and not self._trial:  # the paid term takes the place of the trial
             self._waiting = [
-                replace(one, when=TERM_END, names_paid=_names(one, self._paid), is_of_trial=False)
-                if one.when == _TRIAL_END
+                replace(
+                    one,
+                    when=TERM_END if one.when == _TRIAL_END else one.when,
+                    names_paid=_names(one, self._paid),
+                    is_of_trial=False,
+                )
+                if one.is_of_trial
                 else one
                 for one in self._waiting
             ]

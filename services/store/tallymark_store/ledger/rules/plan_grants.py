@@ -187,7 +187,18 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             suspended = None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
-    return found
+    return _with_later_windows(found)
+
+
+def _with_later_windows(grants: list[PlanGrant]) -> list[PlanGrant]:
+    """Return grants whose last windows end as those of the grants that resume them: a later anchor or end may move that."""
+    resuming: dict[int, PlanGrant] = {}  # by the key of the grant that it resumes
+    found = []
+    for grant in reversed(grants):
+        later = resuming.get(grant.key)
+        found.append(grant._replace(cycles=later.cycles, fixed_term=later.fixed_term) if later else grant)
+        resuming[grant.resumes] = found[-1]
+    return found[::-1]
 
 
 def _goes_on(grant: PlanGrant, phase: Phase, included: Included) -> bool:
