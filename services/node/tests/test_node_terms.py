@@ -408,6 +408,30 @@ async def test_usage_before_a_pause_draws_by_the_end_that_a_later_anchor_gives_t
         assert await shop.left("acme") == 100 + 50
 
 
+async def test_a_waiting_migration_reaches_an_account_that_stays_after_all(business):
+    async with business("04-01 00:00", Plan("pro", {"api": Allowance(100)})) as shop:
+        await shop.subscribe("converts", "pro", trial_days=7)
+        await shop.subscribe("returns", "pro"), await shop.cancel("returns", when=at("04-10"))
+        await shop.plans.update(Plan("pro", {"api": Allowance(70)}))
+        await shop.plans.migrate("pro", when="month_end")
+        (
+            await shop.subscribe("converts", "pro"),
+            await shop.subscribe("returns", "pro", when=at("05-01 01:00")),
+        )
+        await shop.move_to("05-02 00:00")
+        assert (await shop.left("converts"), await shop.left("returns")) == (70, 70)
+
+
+async def test_a_new_anchor_in_a_pause_recounts_the_paused_plan(business):
+    plans = Plan("pro", {"api": soft(100)}), Plan("bare", {}), Plan("extra", {"api": soft(50)}, kind="add_on")
+    async with business("04-01 00:00", *plans) as shop:
+        await shop.subscribe("acme", "pro"), await shop.subscribe("acme", "extra")
+        await shop.move_to("04-10 00:00")
+        await shop.use("acme", 30)
+        await shop.pause("acme", "pro"), await shop.subscribe("acme", "bare", anchor=at("04-02"))
+        assert await shop.left("acme") == 20  # the add-on expires first
+
+
 async def test_a_seat_changes_only_the_seats(business):
     async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
         await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)

@@ -338,10 +338,12 @@ class Subscriber:
         if not waits and phase.paid and not phase.trial:
             had, quantity = phase.paid, fact.quantity or phase.paid.quantity
             is_same = had.version.plan == fact.plan
+            gets = (
+                had if is_same else Terms(self._current[fact.plan], term=had.term if had.is_yearly else None)
+            )
+            gets = replace(gets, quantity=quantity, term=fact.term or gets.term)
             waits = (
-                quantity < had.quantity
-                if is_same
-                else _size(Terms(self._current[fact.plan], quantity)) < _size(had)
+                quantity < had.quantity if is_same and quantity != had.quantity else _size(gets) < _size(had)
             )
         return Call(
             call.name, replace(fact, when=TERM_END if waits else "now"), call.options | {"when": None}
@@ -377,5 +379,5 @@ class Subscriber:
             self._counts["migration"] += 1
 
 
-def _size(terms: Terms) -> tuple[int, bool]:
-    return (-1, False) if terms.amount is None else (terms.amount, terms.is_soft)
+def _size(terms: Terms) -> tuple[int, bool, bool]:
+    return *((-1, False) if terms.amount is None else (terms.amount, terms.is_soft)), terms.is_yearly

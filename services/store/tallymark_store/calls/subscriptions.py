@@ -37,6 +37,7 @@ from tallymark_protocol.messages import (
     SubscriptionWithdraw,
 )
 from tallymark_protocol.model import Allowance
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.backdating import check_backdated
 from tallymark_store.calls.billing_days import subscription_billing, zone_of
@@ -285,8 +286,10 @@ class SubscriptionCalls:
             at_ns = next_microsecond(now_ns)
             for account in accounts:
                 if found := Schedule(ledger, account, plans, at_ns).migrate(step, group):
-                    (at_once if found[1][0].from_ns == at_ns else scheduled)[found[0]] += 1
-                    changes += found[1]
+                    version, own = found
+                    changes += own
+                    if own[0].from_ns < TIME_END_NS:  # else the subscription is to end before the migration
+                        (at_once if own[0].from_ns == at_ns else scheduled)[version] += 1
             if not step.is_preview:
                 self._write(partition, record, changes, None, now_ns)
             cursor += len(accounts)

@@ -246,7 +246,7 @@ class Schedule:
         waits = step.when is None and self._is_downgrade(first, replace(first, version=step.version))
         head = self._head(group, self._due(step.when, waits=waits), step.plan)
         changes = self.changes({group: [Migration(*head, step.version, step.from_version)]})
-        return (first.version, changes) if changes and changes[0].from_ns < TIME_END_NS else None
+        return (first.version, changes) if changes else None
 
     def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
         """Return the facts by which the subscriptions of all groups but one keep their months from an instant on."""

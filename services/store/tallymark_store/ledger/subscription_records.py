@@ -42,7 +42,9 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
         account, group = change.account, change.group
         before = ledger.subscriptions.of(account).get(group, ())
         phases = [*phases_from(before, change.from_ns - 1), *change.phases]
-        uids = sorted({uid for phase in phases for uid in features_of(phase, plans)})
+        uids = sorted(
+            {uid for phase in phases for one in phase.subscriptions() for uid in features_of(one, plans)}
+        )
         places = [
             place for place in map(ledger.place_of, uids) if place >= 0 and not ledger.features[place].deleted
         ]

@@ -258,7 +258,14 @@ class Derivation:
         if same is None or not fact.keeps_version:
             found.version = fact.version
             for migration in self._migrations:  # of a plan that was scheduled then
-                if fact.order < migration.order and migration.covers(found.plan, found.version):
+                has_waited = (
+                    fact.keeps_version
+                    and isinstance(migration.due, int)
+                    and fact.announced_ns < migration.due
+                )
+                if (fact.order < migration.order or has_waited) and migration.covers(
+                    found.plan, found.version
+                ):
                     found.version = migration.version
         if same is None and former:
             found.quantity, found.anchor_ns, found.is_utc = (
