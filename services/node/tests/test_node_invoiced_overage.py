@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
+from tallymark_api import limits
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.stand_in.account import StripeAccount
@@ -404,6 +405,41 @@ async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(sho
     await shop.at("02-21T14:00")
     await shop.at("03-06T00:00")
     assert (shop.invoiced(), await shop.listed()) == ([60, 2], {})
+
+
+@pytest.mark.timeout(900)
+async def test_idle_senders_and_the_follower_read_under_5000_times_a_month(shop):
+    """Two senders have reported for 100 subscribers. Three days, in which all renew, stand for every three days of a month.
+
+    The clock stops for each of the follower's polls. Comparisons go by the machine's clock, so their whole budget is added.
+    """
+    await shop.restart(stripe_url=shop.stand_in.url, stripe_key=KEY, stripe_webhook_secret=WEBHOOK_SECRET)
+    await shop.client.plans.create(Plan("base", {"api": Allowance(10, limit="soft")}, stripe_prices=["base"]))
+    shop.stripe.meters.create("calls")
+    await shop.send("calls", "calls")
+    accounts = [f"a{number}" for number in range(100)]
+    for number, account in enumerate(accounts):
+        if number % 20 == 0:
+            await shop.at(f"01-06T{number // 5:02}:07")
+        shop.stripe.subscribe(
+            shop.stripe.customer(f"cus_{account}"), {"base": 1, "calls": 1}, reference=account
+        )
+        await shop.stand_in.deliver_all()
+    await shop.at("02-04T20:00")
+    await shop.client.ingest([Event(account, "calls", 17) for account in accounts])
+    for hour in ("04T22", "05T00"):
+        await shop.at(f"02-{hour}:00")
+    reads = shop.stand_in.api.read_counts
+    reads.clear()
+    for _ in range(3 * 24 * 60 // 14 + 1):
+        await shop.client.advance_clock(minutes=14)
+        await shop.stand_in.catch_up()
+        await shop.stand_in.deliver_all()
+    assert [shop.invoiced(account)[0] for account in accounts] == [7] * 100
+    assert [(one.notes, one.paused) for one in await shop.client.senders.list()] == [([], "")] * 2
+    monthly = reads.total() * 31 // 3 + limits.STRIPE_COMPARISON_READS
+    assert 31 * 24 * 4 < monthly < 5_000, reads  # the follower alone polls four times an hour
+    print(f"{monthly:,} reads in 31 days; in three days: {dict(reads)}")
 
 
 @pytest.mark.parametrize("is_cut", [True, False])
