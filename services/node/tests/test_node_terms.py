@@ -422,14 +422,18 @@ async def test_a_waiting_migration_reaches_an_account_that_stays_after_all(busin
         assert (await shop.left("converts"), await shop.left("returns")) == (70, 70)
 
 
-async def test_a_new_anchor_in_a_pause_recounts_the_paused_plan(business):
-    plans = Plan("pro", {"api": soft(100)}), Plan("bare", {}), Plan("extra", {"api": soft(50)}, kind="add_on")
+async def test_a_pause_changes_nothing_of_which_allowance_a_cancellation_lets_expire_first(business):
+    plans = Plan("pro", {"api": soft(100)}), Plan("extra", {"api": soft(50)}, kind="add_on")
     async with business("04-01 00:00", *plans) as shop:
-        await shop.subscribe("acme", "pro"), await shop.subscribe("acme", "extra")
-        await shop.move_to("04-10 00:00")
-        await shop.use("acme", 30)
-        await shop.pause("acme", "pro"), await shop.subscribe("acme", "bare", anchor=at("04-02"))
-        assert await shop.left("acme") == 20  # the add-on expires first
+        for account in (accounts := ["steady", "paused", "resumed"]):
+            await shop.subscribe(account, "pro", anchor=at("04-20"))
+            await shop.subscribe(account, "extra", anchor=at("04-01"))
+            await shop.use(account, 50)
+        await shop.pause("paused", "extra"), await shop.pause("resumed", "extra")
+        await shop.resume("resumed", "extra")
+        for account in accounts:
+            await shop.cancel(account, "extra", when="now")
+        assert [await shop.left(one) for one in accounts] == [100] * 3
 
 
 async def test_a_seat_changes_only_the_seats(business):

@@ -111,9 +111,10 @@ class Pool:
             return [Piece(end, end, max(phase.trial.amount - self._trial_used, 0))]
         units, end = self._unused(phase), phase.window.ends
         stop = self._first(lambda one: bool(one.trial) or _amount(one.terms) is None)
-        is_suspended = stop.paid and (stop.trial or stop.is_paused)  # which takes no amount away
-        if stop.starts <= end and not is_suspended:
-            return [Piece(stop.starts, stop.starts, len(units))]
+        # A trial or a pause takes no amount away.
+        loss = self._first(lambda one: not one.paid or (one.terms is one.paid and one.paid.amount is None))
+        if loss.starts <= end:
+            return [Piece(loss.starts, stop.starts, len(units))]
         return [
             Piece(self._later(end, months), min(end, stop.starts), units.count(months))
             for months in sorted(set(units))

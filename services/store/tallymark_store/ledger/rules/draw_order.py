@@ -53,9 +53,8 @@ def tranches_of(
     cancellation never reorders the months before. A trial or a pause reorders nothing.
     """
     amount = plan.amount_at(time_ns, window.start_ns, carried)
-    expires_ns = TIME_END_NS if plan.is_suspended else plan.expires_ns
-    if amount == UNLIMITED or expires_ns <= window.end_ns or not plan.rolls_over:
-        return [Tranche(min(window.end_ns, expires_ns), amount)]
+    if amount == UNLIMITED or plan.lost_ns <= window.end_ns or not plan.rolls_over:
+        return [Tranche(min(window.end_ns, plan.lost_ns), amount)]
     own = plan.amount_at(time_ns, window.start_ns, ())
     later = surviving(carried, plan.step_at(time_ns)[2].rollover, own=own)
     end = Anchor.at(window.end_ns, zone)

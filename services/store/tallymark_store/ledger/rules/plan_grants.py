@@ -85,6 +85,9 @@ class PlanGrant(NamedTuple):
     resumes_rollover: bool = False  # whether that grant rolls over
     may_inherit: bool = True  # False: its first window begins unused, whatever other grants have covered
     is_suspended: bool = False  # whether a trial or a pause ends it, so that its amounts don't expire with it
+    lost_ns: int = (
+        TIME_END_NS  # when its amounts are lost: at its end, or at that of the grants that resume it
+    )
 
     @property
     def is_trial(self) -> bool:
@@ -183,20 +186,25 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
         if suspended is not None and suspended.is_suspended and phase.paid is not None:
             position = found.index(suspended)
             suspended = found[position] = _following_anchor(suspended, phase.paid)
-        if phase.paid is None or phase.paid is phase:
-            suspended = None
+        if suspended is not None and (phase.paid is None or phase.paid is phase):
+            position = found.index(suspended)  # if a grant resumes it, `_with_later_windows` corrects this
+            found[position], suspended = suspended._replace(lost_ns=phase.start_ns), None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
     return _with_later_windows(found)
 
 
 def _with_later_windows(grants: list[PlanGrant]) -> list[PlanGrant]:
-    """Return grants whose last windows end as those of the grants that resume them: a later anchor or end may move that."""
+    """Return grants whose last windows and amounts end as those of the grants that resume them."""
     resuming: dict[int, PlanGrant] = {}  # by the key of the grant that it resumes
     found = []
     for grant in reversed(grants):
         later = resuming.get(grant.key)
-        found.append(grant._replace(cycles=later.cycles, fixed_term=later.fixed_term) if later else grant)
+        found.append(
+            grant._replace(cycles=later.cycles, fixed_term=later.fixed_term, lost_ns=later.lost_ns)
+            if later
+            else grant
+        )
         resuming[grant.resumes] = found[-1]
     return found[::-1]
 
@@ -281,7 +289,10 @@ def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
     if phase.ends_contract and terms_ns < phase.start_ns:
         term = Period(max(grant.starts_ns, terms_ns), phase.start_ns)
     is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
-    return grant._replace(expires_ns=phase.start_ns, fixed_term=term, is_suspended=is_suspended)
+    lost_ns = TIME_END_NS if is_suspended else phase.start_ns
+    return grant._replace(
+        expires_ns=phase.start_ns, fixed_term=term, is_suspended=is_suspended, lost_ns=lost_ns
+    )
 
 
 def grants_of(timelines: Timelines, plans: Plans, uid: int, terms_ns: int) -> dict[int, PlanGrant]:
