@@ -155,6 +155,24 @@ async def test_a_returning_customers_short_period_is_prorated_and_moves_its_bill
         assert (await site.left(), (await site.client.bill("acme")).period.end) == (250, period_end(made))
 
 
+@pytest.mark.parametrize("way", ["replaced", "same anchor"])
+async def test_a_second_payments_short_period_has_its_own_prorated_allowance(site, way):
+    first = await site.subscribe(
+        {"price_small": 1}, **anchored("03-24 14:00") if way == "same anchor" else {}
+    )
+    await site.use(400)
+    await site.move("03-16")
+    if way == "same anchor":
+        site.stripe.cancel(first)
+    await site.move("03-17 14:00")
+    site.stripe.subscribe(first["customer"], {"price_small": 1}, **anchored("03-24 14:00"))
+    if way == "replaced":
+        site.stripe.cancel(first)
+    for again in (site.deliver, site.start):
+        await again()
+        assert await site.left() == 250
+
+
 async def test_a_short_first_year_prorates_its_first_month_and_its_yearly_allowance(site):
     site.stripe.price("price_annual", interval="year")
     allowances = {"api": Allowance(1_000), "phone": Allowance(3_650, every="year")}

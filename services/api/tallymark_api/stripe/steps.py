@@ -64,10 +64,7 @@ def replayed(
         for group, wanted in target.terms.items():
             had = held.get(group)
             if _restarts(had, wanted, time_s) if had else _begins(wanted, change):
-                # No call both refills a paid term and prorates it.
-                refills = had is not None and had.trial_end_s is None and not wanted.trial_end_s
-                begun = wanted._replace(is_prorated=False) if refills else wanted
-                steps += _restated(begun, time_s, rules, "restart")
+                steps += _restated(wanted, time_s, rules, "restart")
             elif had and had.end_s not in {None, wanted.end_s}:
                 steps += _restated(wanted, time_s, rules)  # before the former end takes effect
             else:

@@ -104,12 +104,14 @@ class PlanGrant(NamedTuple):
     def shares_windows(self, earlier: PlanGrant) -> bool:
         """Return whether what an earlier grant of the group has covered counts against this one's first window.
 
-        A trial uses up nothing that was paid for, and a subscription with another anchor was paid for again.
+        A trial uses up nothing that was paid for, and a subscription with another anchor or a restart was paid for again.
         """
         if earlier.trial_starts_ns != self.trial_starts_ns:
             return False
         if self.cycles[:1] == earlier.cycles[:1]:  # of the same subscription
             return True
+        if self.cycles and self.cycles[0].anchor_ns and self.cycles[0].restarts:
+            return False
         former_ns = earlier.cycles[-1].anchor_ns if earlier.cycles else 0
         return not self.cycles or self.cycles[0].anchor_ns in {0, former_ns}
 

@@ -91,6 +91,7 @@ class Derivation:
         self._periods: dict[int, Periods] = {}  # of the paid subscription, by length
         # What has happened at this instant:
         self._first_month: FirstMonth = "whole"
+        self._restarts = False  # a prorating fact at the same instant prorates the new term
         self._has_ended_contract = False
 
     def run_until(self, end_ns: int) -> None:
@@ -112,6 +113,7 @@ class Derivation:
 
     def _step(self, time_ns: int, due: list[_Scheduled]) -> None:
         self._now_ns, self._first_month, self._has_ended_contract = time_ns, "whole", False
+        self._restarts = False
         for one in due:  # what happens at this instant can't move them any more
             self._scheduled[self._scheduled.index(one)] = one._replace(fact=replace(one.fact, due=time_ns))
         announced = []
@@ -237,6 +239,7 @@ class Derivation:
                     for one in self._scheduled
                 ]
         self._first_month = fact.first_month
+        self._restarts = fact.first_month == "new" or (self._restarts and fact.first_month == "prorated")
 
     def _keep_continuation(self, trial: _Subscription, latest_ns: int) -> None:
         """Schedule the paid subscription that a trial was to become, now that the trial of another plan replaces it."""
@@ -345,7 +348,7 @@ class Derivation:
         if not paid.years_ns:
             paid.years_ns = now_ns if paid.anchor_ns else day_of(now_ns, calendar.zone_at(now_ns)).start_ns
         for length, anchor_ns in ((MONTH, paid.anchor_ns), (YEAR, paid.years_ns)):
-            cycle = Cycle(now_ns, anchor_ns, paid.is_utc, self._first_month == "new")
+            cycle = Cycle(now_ns, anchor_ns, paid.is_utc, self._restarts)
             if length not in self._periods:
                 self._periods[length] = Periods(calendar, length, [cycle])
             elif cycle[1:3] != self._periods[length].cycles[-1][1:3]:
@@ -386,7 +389,7 @@ class Derivation:
             anchor_ns=subscription.anchor_ns,
             is_utc=subscription.is_utc,
             years_ns=(subscription.years_ns or self._trial_ends_ns()) if self._is_yearly(subscription) else 0,
-            restarts=self._first_month == "new",
+            restarts=self._restarts,
         )
 
     def _trial_phase(self, trial: _Subscription, paid: Phase | None) -> Phase:
