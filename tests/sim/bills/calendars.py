@@ -73,6 +73,10 @@ class Months:
         """Return the months as they were at an instant, before later restarts."""
         return Months([one for one in self.anchors if one[0] <= time])
 
+    def is_restart(self, end: dt.datetime) -> bool:
+        """Return whether a new billing day has cut short the month that ends at an instant."""
+        return self.until(end - TICK).span(end - TICK)[1] > end
+
     def name(self, month: Span) -> str:
         """Return the name of a month. One that ends during the 1st has that of the month before, unless it began that day."""
         first, last = (time.astimezone(ZoneInfo(self.zone)).date() for time in (month[0], month[1] - TICK))

@@ -188,7 +188,10 @@ class _Group:
         if not isinstance(fact.when, str):
             return fact.when
         if self._paid is None:
-            return self._month(None)[1]
+            end = self._month(None)[1]
+            while self._months.is_restart(end):  # the new month takes the place of the one that it cuts short
+                end = self._months.span(end)[1]
+            return end
         return (self._year if fact.when == TERM_END and self._paid.is_yearly else self._window).ends
 
     def next_change(self) -> dt.datetime:
@@ -203,7 +206,7 @@ class _Group:
         self._now, self._share = now, None
         if self._paid and self._window.ends == now:
             if not self._paid.anchor:  # a restart of the account's month may have cut it short
-                self._window.is_whole = self._months.until(now - TICK).span(now - TICK)[1] <= now
+                self._window.is_whole = not self._months.is_restart(now)
             self._window = Window(now, self._month(self._paid)[1])
         if self._paid and self._year.ends == now:
             self._year = Window(now, self._year_anchor.span(now, 12)[1])
@@ -217,6 +220,10 @@ class _Group:
             terms, self._trial = self._trial, None
             if self._trial_fact.continues:
                 self._begin(terms, self._trial_fact)
+                self._waiting = [  # the former plan's cancellation doesn't end the plan that was bought
+                    replace(one, names_paid=_names(one, terms)) if one.kind == "cancellation" else one
+                    for one in self._waiting
+                ]
         if self._trial and self._trial_window.ends == self._now:
             self._trial_window = Window(self._now, self._trial_month_end())
         if not (self._paid or self._trial):
