@@ -301,6 +301,7 @@ async def test_a_first_term_is_prorated(business):
         assert [await shop.left(one) for one in accounts] == [300] * 4
 
 
+@pytest.mark.long
 async def test_a_prorated_second_product_keeps_no_default_allowance_that_the_first_has_replaced(business):
     amounts = {"free": 60, "app": 100, "voice": 300}
     plans = [
@@ -324,6 +325,7 @@ async def test_a_prorated_second_product_keeps_no_default_allowance_that_the_fir
         assert [await shop.left(one) for one in accounts] == [100 + 150, 30 + 150] * 2
 
 
+@pytest.mark.long
 async def test_a_prorated_month_keeps_its_amount_in_either_order_with_a_later_restart(business):
     plans = Plan("pro", {"api": soft(300)}), Plan("max", {"api": soft(900)})
     async with business("04-01 00:00", *plans) as shop:
@@ -341,6 +343,7 @@ async def test_a_prorated_month_keeps_its_amount_in_either_order_with_a_later_re
             assert await shop.billed(account, "04") == (200, 50)
 
 
+@pytest.mark.long
 async def test_a_prorated_plan_takes_over_the_default_allowance_only_if_the_trial_has_left_it(business):
     plans = (
         Plan("free", {"api": Allowance(60)}, default=True),
@@ -356,6 +359,7 @@ async def test_a_prorated_plan_takes_over_the_default_allowance_only_if_the_tria
         assert [await shop.left(one) for one in ("pro", "bare")] == [150, 30 + 150 - 10]
 
 
+@pytest.mark.long
 async def test_a_prorated_amount_lasts_through_a_change_in_a_contracts_last_hours(business):
     plans = (Plan(code, {"api": Allowance(300)}) for code in ("pro", "renamed"))
     async with business("04-01 00:00", *plans) as shop:
@@ -396,6 +400,7 @@ async def test_credits_that_were_used_up_at_a_separation_return_when_they_are_re
         assert (await shop.left("acme"), await shop.left("team")) == (0, 50)
 
 
+@pytest.mark.long
 async def test_usage_before_a_pause_draws_by_the_end_that_a_later_anchor_gives_the_month(business):
     plans = Plan("pro", {"api": soft(100)}), Plan("extra", {"api": soft(50)}, kind="add_on")
     async with business("04-01 00:00", *plans) as shop:
@@ -434,6 +439,16 @@ async def test_a_pause_changes_nothing_of_which_allowance_a_cancellation_lets_ex
         for account in accounts:
             await shop.cancel(account, "extra", when="now")
         assert [await shop.left(one) for one in accounts] == [100] * 3
+
+
+@pytest.mark.long
+async def test_a_migration_can_wait_for_each_accounts_term(business):
+    async with business("04-01 00:00", Plan("pro", {"api": Allowance(100)})) as shop:
+        await shop.subscribe("monthly", "pro"), await shop.subscribe("yearly", "pro", term="year")
+        await shop.plans.update(Plan("pro", {"api": Allowance(170)}))
+        await shop.plans.migrate("pro", when="term_end")
+        await shop.move_to("05-02 00:00")
+        assert (await shop.left("monthly"), await shop.left("yearly")) == (170, 100)
 
 
 async def test_a_seat_changes_only_the_seats(business):

@@ -160,7 +160,7 @@ class AsyncPlans:
         *,
         version: int | None = None,
         from_version: int | None = None,
-        when: Literal["now", "month_end"] | None = None,
+        when: Literal["now", "month_end", "term_end"] | None = None,
         preview: bool = False,
         timeout: float | None = None,
     ) -> Migration:
@@ -172,7 +172,7 @@ class AsyncPlans:
             code: the plan's code.
             version: the version that the subscribers get; None means the current version.
             from_version: migrate only the subscribers of this version; None means those of every earlier version.
-            when: "now" or "month_end". By default, a smaller allowance takes effect at the end of each account's term.
+            when: "now", "month_end" or "term_end". By default, a smaller allowance takes effect at the end of each account's term.
             preview: only return what would change.
             timeout: in seconds, for each step.
 

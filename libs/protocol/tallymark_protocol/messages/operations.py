@@ -89,7 +89,7 @@ class MigrateRequest(Message, frozen=True, tag="migrate"):
     plan: str
     version: int
     from_version: int | None = None
-    when: Literal["now", "month_end"] | None = None
+    when: Literal["now", "month_end", "term_end"] | None = None
 
 
 OperationRequest = (

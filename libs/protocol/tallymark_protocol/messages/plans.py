@@ -208,7 +208,7 @@ class MigrationStep(Message, frozen=True, tag="migration_step"):
     plan: str
     version: int
     from_version: int | None = None  # None: every earlier version
-    when: Literal["now", "month_end"] | None = None
+    when: Literal["now", "month_end", "term_end"] | None = None
     cursor: int = 0
     is_preview: bool = False
 

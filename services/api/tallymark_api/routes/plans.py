@@ -39,7 +39,7 @@ class MigrationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     version: Annotated[int | None, Meta(description="Default: the current version.")] = None
     from_version: Annotated[int | None, Meta(description="Default: every earlier version.")] = None
     when: Annotated[
-        Literal["now", "month_end"] | None,
+        Literal["now", "month_end", "term_end"] | None,
         Meta(description="Default: a smaller allowance waits for the end of each account's term."),
     ] = None
     preview: Annotated[bool, Meta(description="Only return what would change.")] = False

@@ -8,7 +8,8 @@ import { asking, changing, group, input, shownIf } from "./parts.js";
 import { TERMS, allowanceChanges, capLines, differences, termsOf } from "./terms.js";
 
 export const KINDS = [["base", "base plan"], ["add_on", "add-on"], ["pack", "credit pack"]];
-const WHEN = [["", "now, but a smaller allowance at the term's end"], ["now", "now"], ["month_end", "at the end of each account's month"]];
+const WHEN = [["", "now, but a smaller allowance at the term's end"], ["now", "now"], ["month_end", "at the end of each account's month"],
+  ["term_end", "at the end of each account's term"]];
 
 /** Returns the number of subscribers of each plan's versions, as a function of the plan's code. */
 export async function subscriberCounts() {

@@ -330,7 +330,7 @@ async def subscribers(options: Options, code: str | None, limit: int | None) -> 
 )
 @click.option(
     "--when",
-    type=click.Choice(("now", "month_end")),
+    type=click.Choice(("now", "month_end", "term_end")),
     help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each account's term]",
 )
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
