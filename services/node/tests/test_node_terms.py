@@ -451,6 +451,21 @@ async def test_a_migration_can_wait_for_each_accounts_term(business):
         assert (await shop.left("monthly"), await shop.left("yearly")) == (170, 100)
 
 
+@pytest.mark.long
+async def test_a_contract_that_ends_in_a_pause_lets_its_last_month_roll_nothing_over(business):
+    plans = (
+        Plan("pro", {"api": soft(100, rollover=Rollover())}),
+        Plan("extra", {"api": soft(50)}, kind="add_on"),
+    )
+    async with business("04-01 00:00", *plans) as shop:
+        await shop.subscribe("acme", "pro", ends_at=at("05-02"))
+        await shop.move_to("04-21 00:00")
+        await shop.subscribe("acme", "extra", anchor=at("04-20"))
+        await shop.use("acme", 50)
+        await shop.pause("acme", "pro")
+        assert await shop.left("acme") == 50  # the contract expires first
+
+
 async def test_a_seat_changes_only_the_seats(business):
     async with business("03-01 00:00", Plan("team", {"api": Allowance(10, per_seat=True)})) as shop:
         await shop.subscribe("on-trial", "team", quantity=5, trial_days=14)

@@ -13,7 +13,19 @@ from tallymark import Allowance, AsyncClient, Cap, Plan, Rollover
 
 from .calendars import DAY, FIRST, HOUR, SECOND, TICK, Anchor, Months
 from .model import BASE, FEATURE, SECOND_PRODUCT, Facts
-from .timelines import ADD_ON, KINDS, MONTH_END, TERM_END, Fact, Phase, Terms, Version, is_repeat, phase_at
+from .timelines import (
+    ADD_ON,
+    KINDS,
+    MONTH_END,
+    TERM_END,
+    Fact,
+    Phase,
+    Terms,
+    Version,
+    is_repeat,
+    phase_at,
+    timeline_of,
+)
 
 PLANS = {BASE: ("basic", "rolling", "large", "bare"), SECOND_PRODUCT: ("voice", "studio"), ADD_ON: (ADD_ON,)}
 GROUPS = {plan: group for group, plans in PLANS.items() for plan in plans}
@@ -270,7 +282,10 @@ class Subscriber:
 
     def _coming(self, group: str) -> list[Terms]:
         """Return the subscriptions that the account has or will have in a group."""
-        phases, now = self._facts.timelines(self._account).get(group, []), self._made()
+        facts, now = self._facts.subscriptions.get((self._account, group), []), self._made()
+        phases = timeline_of(
+            facts, self._facts.months(self._account), now + 370 * DAY
+        )  # beyond a yearly term
         coming = [phase_at(phases, now), *(one for one in phases if one.starts > now)]
         return [terms for one in coming for terms in (one.paid, one.trial) if terms]
 

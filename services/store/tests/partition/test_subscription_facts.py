@@ -215,6 +215,15 @@ def test_rules_12_get_no_facts_and_refuse_what_needs_them():
             account.call("03-04", call)
 
 
+def test_a_pause_ends_with_its_contract_also_when_only_later_phases_are_derived():
+    account = Account()
+    account.call("03-01", Subscribe(1, "large", when=at("04-04")))
+    account.call("03-02", Subscribe(1, "small", when=at("02-20"), ends_ns=at("03-25")))
+    account.call("03-19", SubscriptionPause(1))
+    account.call("04-10", SubscriptionUpdate(1, "large", 2, when="now"))
+    assert account.shown()[-2:] == ["04-04 large/1x1", "04-10 large/1x2"]
+
+
 def test_a_timeline_of_rules_12_keeps_its_past_and_what_it_has_scheduled():
     account = Account(has_terms=False)
     account.call("02-10", Subscribe(1, "large", quantity=2, first_month="prorated"))

@@ -190,7 +190,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             suspended = found[position] = _following_anchor(suspended, phase.paid)
         if suspended is not None and (phase.paid is None or phase.paid is phase):
             position = found.index(suspended)  # if a grant resumes it, `_with_later_windows` corrects this
-            found[position], suspended = suspended._replace(lost_ns=phase.start_ns), None
+            found[position], suspended = _lost_by(suspended, phase, terms_ns), None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
     return _with_later_windows(found)
@@ -286,15 +286,18 @@ def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant
 
 
 def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
-    """Return a grant that ends with a phase's start. A remainder that began before `terms_ns` keeps its allowance."""
+    """Return a grant that ends with a phase's start."""
+    is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
+    grant = grant._replace(expires_ns=phase.start_ns, is_suspended=is_suspended)
+    return grant if is_suspended else _lost_by(grant, phase, terms_ns)
+
+
+def _lost_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
+    """Return a grant whose amounts end with a phase's start. A remainder that began before `terms_ns` keeps its allowance."""
     term = grant.fixed_term
     if phase.ends_contract and terms_ns < phase.start_ns:
         term = Period(max(grant.starts_ns, terms_ns), phase.start_ns)
-    is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
-    lost_ns = TIME_END_NS if is_suspended else phase.start_ns
-    return grant._replace(
-        expires_ns=phase.start_ns, fixed_term=term, is_suspended=is_suspended, lost_ns=lost_ns
-    )
+    return grant._replace(lost_ns=phase.start_ns, fixed_term=term)
 
 
 def grants_of(timelines: Timelines, plans: Plans, uid: int, terms_ns: int) -> dict[int, PlanGrant]:

@@ -130,6 +130,8 @@ class Derivation:
             self._end_trial()
         if self._paid is not None:
             self._follow_anchor(self._paid)
+        elif self._trial is None:
+            self._pause = None
         if time_ns >= self._from_ns:
             self._add_phase()
 
@@ -358,7 +360,6 @@ class Derivation:
         paid = None if self._paid is None else self._phase_of(self._paid)
         phase = paid if self._trial is None else self._trial_phase(self._trial, paid)
         if phase is None:
-            self._pause = None
             phase = Phase(0, self._now_ns, is_derived=True, is_contract_end=self._has_ended_contract)
         elif self._pause is not None:
             phase = Phase(0, self._now_ns, is_derived=True, suspended=phase)
