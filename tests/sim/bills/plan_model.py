@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import floor
 
 from .calendars import FIRST, NEVER, Anchor
@@ -87,11 +87,15 @@ class Pool:
         """Return what is used of a window when an allowance begins in it. After a cancellation, another anchor means another payment."""
         window, anchor = phase.window, phase.paid.anchor
         start = anchor.span(phase.starts)[0] if anchor else window.starts
-        used = sum(
-            amount
+        self._uses = [  # they belong to this window from now on, whatever anchor it gets
+            (
+                since,
+                replace(one, window=window) if since >= start and anchor in {None, one.paid.anchor} else one,
+                amount,
+            )
             for since, one, amount in self._uses
-            if one.window is window or (since >= start and anchor in {None, one.paid.anchor})
-        )
+        ]
+        used = sum(amount for _, one, amount in self._uses if one.window is window)
         return used if anchor else used + self._default_use(window, phase.starts)
 
     def _unused(self, phase: Phase, *, is_whole: bool = True) -> list[int]:

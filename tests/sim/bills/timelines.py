@@ -337,7 +337,7 @@ class _Group:
         window = self._window
         if fact.first_month == "prorated" and not (self._trial or self._pause):
             before = [one for one in self.phases if one.window is window and one.paid]
-            is_part = window.is_part and (not before or before[0].share is not None)
+            is_part = window.is_part and (not before or None not in {before[0].share, before[0].paid.amount})
             start, end = (self._paid.anchor or self._months.until(self._now)).span(self._now)
             paid_end = window.ends if self._paid.anchor else end  # a later restart takes nothing back
             length = end - start if is_part else paid_end - window.starts
