@@ -131,6 +131,7 @@ def _draw_without_counting_rollover() -> list[Patch]:
 
 _SMALL = Options(count=3, faults=False)
 _PLANS = Options(count=4, faults=False, metrics=("sum",))
+_GRANTS = Options(count=4, faults=False, sender=False, plans=False, metrics=("sum",))
 
 ALL = [
     Mutation("overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "mark_batch", lambda *_: None)]),
@@ -139,7 +140,7 @@ ALL = [
     Mutation("change_closed_bills", "BILL-2", _SMALL, _show_closed_bills_as_they_are_now),
     Mutation("settle_nothing_by_closing", "BILL-4", _SMALL, _settle_nothing_by_closing),
     Mutation("bill_what_a_sender_reports", "BILL-5", _SMALL, _bill_what_a_sender_reports),
-    Mutation("keep_moved_credits", "BILL-6", _SMALL, _keep_moved_credits),
+    Mutation("keep_moved_credits", "BILL-6", _GRANTS, _keep_moved_credits),
     Mutation(
         "leave_overage_unjoined",
         "BILL-1",
