@@ -56,9 +56,8 @@ class Anchor(NamedTuple):
         while start_ns > time_ns:
             month -= months
             start_ns, end_ns = self.start_in(month), start_ns
-        while (
-            end_ns <= time_ns and (end_ns := self.start_in(month + months)) <= time_ns
-        ):  # the clocks went back
+        # The loop's body runs only where the clocks went back.
+        while end_ns <= time_ns and (end_ns := self.start_in(month + months)) <= time_ns:
             start_ns, month = end_ns, month + months
         return month, Period(start_ns, min(end_ns, TIME_END_NS))
 

@@ -171,7 +171,7 @@ def _terms_of(
 ) -> Terms:
     trial_end_s = subscription.trial_end if subscription.status == "trialing" else None
     cycle, paid_s = _cycle_of(subscription, item), trial_end_s or item.current_period_start
-    # Only the periods before the anchor can be short. One that began before the upgrade keeps its allowance.
+    # Only the periods before the anchor can be short. A period that began before the upgrade keeps its allowance.
     may_be_short = (
         rules.upgraded_s <= item.current_period_start and paid_s < subscription.billing_cycle_anchor
     )

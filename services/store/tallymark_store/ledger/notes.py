@@ -80,9 +80,8 @@ class Suspended(_Note, frozen=True, tag="suspended"):
     """An account's alert marks as they were when a pause or a trial suspended a plan grant (`suspended_marks`)."""
 
     grant: int  # its key
-    book: tuple[
-        int, int, int, int
-    ]  # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_book`
+    # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_book`.
+    book: tuple[int, int, int, int]
 
 
 Note = Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover

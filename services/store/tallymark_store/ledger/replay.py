@@ -65,9 +65,8 @@ class Outlasting(NamedTuple):
     """What amounts that have ended cover of an account's running reservations."""
 
     covered: int  # without what would have rolled over, or would count against a present amount
-    ends: Sequence[
-        tuple[int, Held]
-    ]  # each reservation that has outlasted an amount, behind the last such end
+    # Each reservation that has outlasted an amount, behind the last such end.
+    ends: Sequence[tuple[int, Held]]
     until_ns: int  # the next change of the account's grants
 
     def reserved_at(self, time_ns: int) -> int:

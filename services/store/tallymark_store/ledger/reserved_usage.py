@@ -47,7 +47,7 @@ def _ends_at(terms: AccountGrants, window: Drawable, time_ns: int) -> bool:
 
 
 class ReservedUsage:
-    """The settlements of one account and feature during a replay. Those that are `pending` have no usage rows yet."""
+    """The settlements of one account and feature during a replay. The `pending` settlements have no usage rows yet."""
 
     def __init__(
         self,

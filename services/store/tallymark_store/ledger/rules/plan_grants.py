@@ -85,9 +85,8 @@ class PlanGrant(NamedTuple):
     resumes_rollover: bool = False  # whether that grant rolls over
     may_inherit: bool = True  # False: its first window begins unused, whatever other grants have covered
     is_suspended: bool = False  # whether a trial or a pause ends it, so that its amounts don't expire with it
-    lost_ns: int = (
-        TIME_END_NS  # when its amounts are lost: at its end, or at that of the grants that resume it
-    )
+    # When its amounts are lost: at its own end, or at the end of the grants that resume it.
+    lost_ns: int = TIME_END_NS
 
     @property
     def is_trial(self) -> bool:

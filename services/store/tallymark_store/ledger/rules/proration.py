@@ -37,9 +37,8 @@ def prorated_amounts(
         if not length or gets.amount == UNLIMITED:
             continue
         window = periods[length].at(phase.start_ns)
-        if periods[length].is_cut_short(
-            window.end_ns
-        ):  # a later restart takes nothing back that was paid for
+        # A later restart takes nothing back that was paid for.
+        if periods[length].is_cut_short(window.end_ns):
             window = Period(window.start_ns, periods[length].whole_at(phase.start_ns).end_ns)
         if window.start_ns == phase.start_ns or phase.restarts:
             had = None
