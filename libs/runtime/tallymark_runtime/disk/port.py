@@ -118,7 +118,8 @@ class File(Protocol):
     def map(self) -> ByteArray:
         """Return a read-only view of the whole file at its present length; later writes show in it.
 
-        The view stays valid after `close` and after the file's removal.
+        The view stays valid after `close` and after the file's removal, and keeps no descriptor. `mappings` loads and
+        releases its pages.
         """
         ...
 

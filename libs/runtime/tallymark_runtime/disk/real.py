@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import mmap
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ import numpy as np
 
 from tallymark_framing.system_calls import sync_folder
 from tallymark_runtime.disk.file_systems import overwrites_take_room
+from tallymark_runtime.disk.mappings import map_file
 from tallymark_runtime.disk.port import ByteArray, BytesLike, DiskError, DiskFullError, mapped, raise_error
 from tallymark_runtime.system.system_calls import SYNCED_WRITE, has_name, read_at, sync_data, write_at
 
@@ -119,7 +119,7 @@ class RealFile:
         if size == 0:
             return np.empty(0, np.uint8)
         with mapped("map", self._name):
-            return np.frombuffer(mmap.mmap(self._descriptor, size, access=mmap.ACCESS_READ), np.uint8)
+            return map_file(self._descriptor, size)
 
     def close(self) -> None:
         """Give the descriptor back."""

@@ -174,6 +174,43 @@ def advise(mapping: mmap.mmap, advice: int | None, start: int, length: int) -> b
     return True
 
 
+# Python's `mmap` keeps a descriptor for each mapping, and holds the interpreter's lock in `madvise`.
+_Address, _Length, _Int = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
+_MAP_FAILED: Final = _Address(-1).value
+_mmap: Final = ctypes.CFUNCTYPE(_Address, _Address, _Length, _Int, _Int, _Int, ctypes.c_long, use_errno=True)(
+    ("mmap", _libc)
+)
+_madvise: Final = ctypes.CFUNCTYPE(_Int, _Address, _Length, _Int)(("madvise", _libc))
+# This call never waits, so it keeps the interpreter's lock.
+_mincore: Final = ctypes.PYFUNCTYPE(_Int, _Address, _Length, _Address)(("mincore", _libc))
+_KERNEL_PAGE_BYTES: Final = resource.getpagesize()
+_LOWEST_BITS: Final = bytes(number & 1 for number in range(256))
+
+unmap: Final[Callable[[int, int], int]] = ctypes.CFUNCTYPE(_Int, _Address, _Length)(("munmap", _libc))
+"""Takes the address and the length of a mapping of `map_file`, and ends it."""
+
+
+def map_file(descriptor: int, length: int) -> int:
+    """Map a file's first bytes for reading, and return their address. Raises OSError."""
+    address: int = _mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, 0)
+    if address == _MAP_FAILED:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return address
+
+
+def advise_at(address: int, length: int, advice: int | None) -> None:
+    """Give the kernel a hint about pages of a mapping of `map_file`."""
+    if advice is not None:
+        _madvise(address, length, advice)
+
+
+def is_in_memory(address: int, length: int) -> bool:
+    """Return whether pages of a mapping are all in the page cache. False where the system doesn't tell."""
+    states = ctypes.create_string_buffer(-(-length // _KERNEL_PAGE_BYTES))
+    return _mincore(address, length, states) == 0 and 0 not in states.raw.translate(_LOWEST_BITS)
+
+
 def keep_freed_memory(kept_bytes: int, *, pad_bytes: int) -> None:
     """Have glibc's `malloc` keep freed blocks, and grow its heap by `pad_bytes` more than it needs."""
     if (mallopt := getattr(_libc, "mallopt", None)) is not None:

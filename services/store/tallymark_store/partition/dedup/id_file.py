@@ -35,6 +35,7 @@ import numpy.typing as npt
 
 from tallymark_core.library import core
 from tallymark_runtime.disk import Disk, File, FileMissingError
+from tallymark_runtime.disk.mappings import expect_random_reads, load_pages
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_runtime.system import system_calls
 
@@ -143,7 +144,7 @@ class IdFile:
         core.locate_ids(self._fences, len(self._fences), keys_lo, chosen, many, blocks)
         unread = np.unique(blocks[self._verified[blocks] == 0]).tolist()
         if len(unread) > 1:
-            _prefetch(self._entries, unread)
+            load_pages(self._entries.reshape(len(self._fences), -1)[block] for block in unread)
         for block in unread:
             self.verify(block, block + 1)
         unverified = np.empty(1, dtype=np.int64)
@@ -303,7 +304,7 @@ def open_id_file(disk: Disk, name: str, start: int, end: int) -> IdFile:
             raise IdFileError(f"checkpoint file {name}: its index is damaged")
     finally:
         file.close()
-    _advise_random(mapped)
+    expect_random_reads(mapped)
     fences = raw[: 8 * blocks].view(np.uint64).copy()
     checksums = raw[8 * blocks : 12 * blocks].view(np.uint32).copy()
     bits = _zeroed(words)
@@ -484,27 +485,3 @@ def _zeroed(words: int) -> U64:
     mapping = mmap.mmap(-1, words * 8)
     system_calls.advise(mapping, system_calls.HUGE_PAGES, 0, len(mapping))
     return np.frombuffer(mapping, dtype=np.uint64)
-
-
-def _mapping_of(array: npt.NDArray[Any]) -> mmap.mmap | None:
-    """Return the mapping that an array is a view of; None if its disk is in memory."""
-    base: object = array
-    while isinstance(base, np.ndarray | memoryview):
-        base = base.base if isinstance(base, np.ndarray) else base.obj
-    return base if isinstance(base, mmap.mmap) else None
-
-
-def _advise_random(mapped: U8) -> None:
-    """Tell the operating system that single pages will be read."""
-    if (mapping := _mapping_of(mapped)) is not None:
-        system_calls.advise(mapping, system_calls.RANDOM_READS, 0, len(mapping))
-
-
-def _prefetch(entries: U64, blocks: list[int]) -> None:
-    """Have the disk read blocks concurrently. One page fault after another took three times as long."""
-    if (mapping := _mapping_of(entries)) is not None:
-        for block in blocks:
-            start = PAGE_BYTES * (1 + block)
-            system_calls.advise(
-                mapping, system_calls.NEEDED_SOON, start - start % mmap.PAGESIZE, mmap.PAGESIZE
-            )
