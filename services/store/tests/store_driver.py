@@ -22,6 +22,7 @@ from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_files import id_counts, merged, open_ids
 from tallymark_store.checkpoints.id_merger import plan_merge
 from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.recovery import Recovered, recover
 from tallymark_store.checkpoints.wal_start import write_wal_start
@@ -220,6 +221,10 @@ class Driver:
         since = previous.offset if previous else 0
         manifest, state = judge_parts(partition)
         state |= totals_parts(snapshot_of(partition.fold))
+        records = partition.fold.month_records
+        flush = records.begin_flush()
+        records.end_flush(flush, write_months(self.checkpoints(number), number, manifest.offset, flush))
+        manifest = checkpoint.with_month_files(manifest, records.names)
         floor = partition.dedup_floor(manifest.last_append_ns)
         ids = np.concatenate(
             [partition.judged.dedup.entries(shard, since, manifest.offset) for shard in range(SHARD_COUNT)]

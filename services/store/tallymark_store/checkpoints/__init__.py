@@ -8,6 +8,7 @@ On disk:
     writer                  writes the files of a new checkpoint
     id_files                files of event ids
     spilled_files           files of cells and alert records
+    month_writer            files of month records
     incoming_checkpoint     the files of an incoming snapshot
     wal_start               the saved log state at which recovery begins
     integrity               detects damage in these files

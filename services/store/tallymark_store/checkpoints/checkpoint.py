@@ -7,6 +7,7 @@ A partition's folder holds::
     ids-<from>-<to>       remembered ids of the events in [from, to) (`partition.dedup.id_file`)
     cells-...             spilled cells (`spiller`)
     alerts-...            spilled alert records, which are the oldest
+    month-..., texts-...  month records, such as closed bills (`month_writer`)
     in-...                files of an incoming snapshot (`incoming_checkpoint`)
 
 A checkpoint's files are written and synced, and then the folder is synced. The manifest is written under a temporary name, synced
@@ -26,6 +27,7 @@ from typing import Any
 
 import msgspec
 
+from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_runtime.disk import Disk, File, FileMissingError
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints import container
@@ -33,6 +35,8 @@ from tallymark_store.checkpoints import container
 FORMAT_VERSION = 3
 # Of a manifest with files of cells or alerts: software that ignores them must refuse it.
 CELLS_FORMAT_VERSION = 4
+MONTHS_FORMAT_VERSION = 5  # likewise, of a manifest with month files
+MONTH_FILES_MAX = 8_192  # of a partition, in a snapshot
 CELL_FILES_MAX = 128  # of a partition
 ALERT_FILES_MAX = 256  # of a partition
 # A checkpoint joins more files into one; where it has no room for that, it lists up to twice as many.
@@ -44,6 +48,8 @@ IDS = "ids-"
 CELLS = "cells-"
 ALERTS = "alerts-"
 SPILLED = (CELLS, ALERTS)
+MONTH = "month-"
+TEXTS = "texts-"
 INCOMING = "in-"
 _AGAIN = "-again"  # ends the name of a state file that replaces a rotten one of the same offset
 _MANIFEST = "MANIFEST"
@@ -63,6 +69,7 @@ class Manifest(msgspec.Struct, frozen=True):
     memberships: list[tuple[int, list[tuple[str, str]]]] = []
     cell_files: list[str] = []  # cells that the state file lacks; the newest file first
     alert_files: list[str] = []  # alert records that the state file lacks; the oldest file first
+    month_files: list[str] = []  # by month; the oldest file of a month first
 
 
 class CheckpointError(Exception):
@@ -80,7 +87,14 @@ def files_of(manifest: Manifest) -> list[str]:
         *(name for name, _, _ in manifest.id_files),
         *manifest.cell_files,
         *manifest.alert_files,
+        *manifest.month_files,
     ]
+
+
+def with_month_files(manifest: Manifest, names: list[str]) -> Manifest:
+    """Return a manifest that also lists some month files."""
+    version = MONTHS_FORMAT_VERSION if names else manifest.format_version
+    return msgspec.structs.replace(manifest, format_version=version, month_files=names)
 
 
 def state_name(offset: int) -> str:
@@ -107,6 +121,11 @@ def cells_name(token: int, number: int) -> str:
 def alerts_name(token: int, number: int) -> str:
     """Return the name of the `number`-th file of alert records that a process with this token writes."""
     return f"{ALERTS}{token & (2**64 - 1):016x}-{number:08d}"
+
+
+def month_file_name(month: int, offset: int, number: int, *, has_texts: bool) -> str:
+    """Return the `number`-th name for a file of a month's records that the checkpoint at an offset writes."""
+    return f"{TEXTS if has_texts else MONTH}{month_name(month)}-{offset:020d}-{number}"
 
 
 # ------------------------------------------------------------ containers
@@ -188,10 +207,10 @@ def load_manifest(disk: Disk) -> Manifest | None:
         manifest = msgspec.msgpack.decode(raw if isinstance(raw, bytes) else b"", type=Manifest)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"the manifest cannot be read: {error}") from None
-    if manifest.format_version not in (FORMAT_VERSION, CELLS_FORMAT_VERSION):
+    if manifest.format_version not in range(FORMAT_VERSION, MONTHS_FORMAT_VERSION + 1):
         raise OtherVersionError(
             f"the checkpoint has format version {manifest.format_version}; "
-            f"this software reads versions {FORMAT_VERSION} and {CELLS_FORMAT_VERSION}"
+            f"this software reads versions {FORMAT_VERSION} to {MONTHS_FORMAT_VERSION}"
         )
     return manifest
 

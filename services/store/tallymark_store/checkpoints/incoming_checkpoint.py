@@ -27,13 +27,20 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.replication.membership import MEMBERS_MAX
 from tallymark_store.replication.messages import Offer
 
-FILES_MAX = 2 * checkpoint.ID_FILES_MAX + 2 + checkpoint.CELL_FILES_MAX + checkpoint.ALERT_FILES_MAX
+FILES_MAX = (
+    2 * checkpoint.ID_FILES_MAX
+    + 2
+    + checkpoint.CELL_FILES_MAX
+    + checkpoint.ALERT_FILES_MAX
+    + checkpoint.MONTH_FILES_MAX
+)
 FILE_BYTES_MAX = 1 << 44
 _COMPLETE = f"{checkpoint.INCOMING}COMPLETE"
 _READ_BYTES = 4 * 1024 * 1024
 _IDS = re.compile(r"ids-(\d{20})-(\d{20})")
 _CELLS = re.compile(r"cells-[0-9a-f]{16}-\d{8,19}")
 _ALERTS = re.compile(r"alerts-[0-9a-f]{16}-\d{8,19}")
+_MONTHS = re.compile(r"(month|texts)-\d{4}-\d\d-\d{20}-\d{1,6}")
 
 
 class _Complete(msgspec.Struct, frozen=True):
@@ -63,7 +70,9 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
     since = 0
     cell_files: list[str] = []
     alert_files: list[str] = []
-    for name, _, _ in others:
+    month_files = list(dict.fromkeys(name for name, _, _ in others if _MONTHS.fullmatch(name)))
+    # Month files come last. Any other order leaves one of them to the loop, which refuses it.
+    for name, _, _ in others[: len(others) - len(month_files)]:
         if _CELLS.fullmatch(name) and not alert_files and name not in cell_files:
             cell_files.append(name)
             continue
@@ -76,7 +85,7 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
             raise RemoteProtocolError(f"a snapshot of offset {offer.offset} is offered with {name[:80]!r}")
         id_files.append((checkpoint.ids_name(start, end), start, end))
         since = end
-    return checkpoint.Manifest(
+    manifest = checkpoint.Manifest(
         format_version=checkpoint.CELLS_FORMAT_VERSION
         if cell_files or alert_files
         else checkpoint.FORMAT_VERSION,
@@ -90,6 +99,7 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
         cell_files=cell_files,
         alert_files=alert_files,
     )
+    return checkpoint.with_month_files(manifest, month_files)
 
 
 def _check_numbers(offer: Offer) -> None:
@@ -140,6 +150,7 @@ def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
         id_files=[(next(names), start, end) for _, start, end in manifest.id_files],
         cell_files=[next(names) for _ in manifest.cell_files],
         alert_files=[next(names) for _ in manifest.alert_files],
+        month_files=[next(names) for _ in manifest.month_files],
     )
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry, open_ids
-from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells
+from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells, open_month_file
 from tallymark_store.fold.unit_files import TotalsDamagedError
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
@@ -47,6 +47,8 @@ def check_files(disk: Disk, manifest: checkpoint.Manifest) -> None:
         _check_blocks(disk, name, manifest.partition, open_cells)
     for name in manifest.alert_files:
         _check_blocks(disk, name, manifest.partition, open_alerts)
+    for name in manifest.month_files:
+        _check_blocks(disk, name, manifest.partition, open_month_file)
     for entry in manifest.id_files:
         check_ids(disk, entry)
 
@@ -78,7 +80,7 @@ def damage_in_use(partition: Partition, error: checkpoint.CheckpointError) -> Da
     if not isinstance(error, UnsoundError):
         return None
     fold = partition.fold
-    if error.name in {*fold.state.spilled.names, *fold.alerts.files.names}:
+    if error.name in {*fold.state.spilled.names, *fold.alerts.files.names, *fold.month_records.names}:
         return TotalsDamagedError(f"partition {partition.partition}: {error}", partition=partition.partition)
     if error.name not in {file.name for file in partition.judged.dedup.files}:
         partition.needs_log = True

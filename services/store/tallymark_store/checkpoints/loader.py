@@ -10,7 +10,8 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_budget import resident_from
 from tallymark_store.checkpoints.id_files import id_counts, open_ids, read_ids
-from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells
+from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells, open_month_file
+from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.snapshots import restore_fold
 from tallymark_store.ledger import restored_ledger
 from tallymark_store.partition.account_names import AccountNames
@@ -52,6 +53,8 @@ def restore(
             spilled=[open_cells(disk, name, number) for name in manifest.cell_files],
             alert_files=[open_alerts(disk, name, number) for name in manifest.alert_files],
         )
+    month_files = [open_month_file(disk, name, number) for name in manifest.month_files]
+    partition.fold.month_records = MonthRecords(month_files, partition.fold.erased)
     # The judge's schemas go ahead of the fold's from here on. At the checkpoint they are the same.
     partition.judged.schemas = partition.fold.schemas.copy()
     partition.judged.rules = partition.fold.rules

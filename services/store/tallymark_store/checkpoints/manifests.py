@@ -172,7 +172,12 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             if not self._is_here(partition):
                 return
             manifest, fold = self._newest.get(number), partition.fold
-            needed = {*fold.state.spilled.names, *fold.alerts.files.names, *self._pins.files(number)}
+            needed = {
+                *fold.state.spilled.names,
+                *fold.alerts.files.names,
+                *fold.month_records.names,
+                *self._pins.files(number),
+            }
             left = checkpoint.unlisted(names, manifest, needed)
             if manifest is None:
                 # There may be a checkpoint that only another version can read: the way back, should the log be damaged.

@@ -26,10 +26,12 @@ from tallymark_store.checkpoints import checkpoint, container, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.snapshot_publisher import publish_late
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
+from tallymark_store.fold.month_records import Flush, listed
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
@@ -52,6 +54,7 @@ class _State(NamedTuple):
     parts: dict[str, container.Section]
     id_floor: int  # ids of events below it have left the dedup window
     fold: Fold  # that the totals are from
+    month_records: Flush
 
 
 class PartitionCheckpoints:
@@ -113,6 +116,7 @@ class PartitionCheckpoints:
         state = await self._gather(partition)
         if partition.error is not None:
             return
+        state = await self._write_months(partition, state)
         offset = state.manifest.offset
         ids = await self._gather_ids(partition, previous.offset if previous else 0, offset)
         seen = partition.judged.end
@@ -134,9 +138,25 @@ class PartitionCheckpoints:
             memberships = [] if replica is None else replica.memberships_below(partition.applied)
             manifest, parts = judge_parts(partition, memberships)
             id_floor, fold = partition.dedup_floor(manifest.last_append_ns), partition.fold
-            return _State(
-                manifest, parts | totals_parts(await run(partial(snapshot_of, fold))), id_floor, fold
-            )
+            flush = fold.month_records.begin_flush()
+            parts |= totals_parts(await run(partial(snapshot_of, fold)))
+            return _State(manifest, parts, id_floor, fold, flush)
+
+    async def _write_months(self, partition: Partition, state: _State) -> _State:
+        """Write the new month records to files, from which the fold then reads them. Return the state that lists the files."""
+        number, flush = partition.partition, state.month_records
+        files = flush.files
+        if flush.generations or flush.erased is not flush.erased_before:
+            try:
+                disk = self._manifests.folder(number)
+                files = await self._offload(write_months, disk, number, state.manifest.offset, flush)
+            except DamagedError as error:
+                self._store.refuse(partition, error)
+                raise
+            await partition.hold.wait()
+            state.fold.month_records.end_flush(flush, files)
+        names = [file.name for file in listed(files)]
+        return state._replace(manifest=checkpoint.with_month_files(state.manifest, names))
 
     async def _gather_ids(self, partition: Partition, since: int, offset: int) -> npt.NDArray[Any]:
         """Return the remembered ids of events in [since, offset)."""

@@ -19,6 +19,7 @@ from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
 from tallymark_store.fold import alert_files, unit_files
 from tallymark_store.fold.alert_files import AlertFile
 from tallymark_store.fold.file_headers import SpilledFileError
+from tallymark_store.fold.month_files import MonthFile
 from tallymark_store.fold.unit_files import (
     SpilledFile,
     TotalsDamagedError,
@@ -110,6 +111,11 @@ def open_cells(disk: Disk, name: str, partition: int) -> SpilledFile:
 def open_alerts(disk: Disk, name: str, partition: int) -> AlertFile:
     """Open a file of alert records. Raises CheckpointError where it is missing or damaged."""
     return _open(disk, name, partition, AlertFile)
+
+
+def open_month_file(disk: Disk, name: str, partition: int) -> MonthFile:
+    """Open a month file. Raises CheckpointError where it is missing or damaged."""
+    return _open(disk, name, partition, MonthFile)
 
 
 def _open(disk: Disk, name: str, partition: int, kind: Callable[[str, npt.NDArray[np.uint8], int], F]) -> F:

@@ -31,6 +31,7 @@ Data structures:
     freed_rows                     the free lists of these arrays
     units, unit_files              totals in files
     alert_files                    alert records in files
+    month_records, month_files     closed bills and the ledger's past, by month and account
 
 Totals are a pure function of the log: the fold uses no clock, network or disk.
 """

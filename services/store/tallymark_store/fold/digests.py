@@ -20,7 +20,7 @@ Ints = npt.NDArray[np.int64]
 
 def digest_of(fold: Fold) -> int:
     """Return a 64-bit digest of the logical state: equal on replicas that applied the same log up to one offset."""
-    total = _part_digest(fold, fold.state.arrays)
+    total = _part_digest(fold, fold.state.arrays) + fold.month_records.digest()
     for copy in spilled_copies(fold):
         total += _part_digest(fold, copy)
     counters: Ints = np.zeros(Counters.WORDS, dtype=np.int64)

@@ -41,7 +41,7 @@ def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) ->
     fold.dimensions = without_erased_values(
         fold.dimensions, fold.partition, lambda: _kept_combos(fold, erased)
     )
-    fold.erased = erased
+    fold.erased = fold.month_records.erased = erased
     if fold.changes_from_ns < TIME_END_NS:
         # No change could take an amount away any more. The account's last change may be timed ahead.
         fold.amounts_end = dict.fromkeys(accounts, append_ns + limits.TIME_FUTURE_NS_MAX + 1) | {

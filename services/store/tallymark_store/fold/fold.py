@@ -36,6 +36,7 @@ from tallymark_store.fold.dimensions import Dimensions
 from tallymark_store.fold.erased import NOBODY, Erased
 from tallymark_store.fold.late_events import load_slots, mark_batch, mark_switch
 from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
+from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.fold.rules import BILLS, FIRST, BeginHistory, Change, LogRules
 from tallymark_store.fold.schemas import SchemaTable
@@ -83,6 +84,7 @@ class Fold:
         alerts: the alert records.
         billings: of the accounts; the partition has them follow the judge's.
         bills: the closed ones, and the marks of what has reached into them.
+        month_records: what is kept of ended months besides cells. A snapshot lacks them: a checkpoint lists their files.
         corrections: and the events that they have taken out.
         erased: the erased accounts; `erased_values.erase` adds to them.
         amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and never changed.
@@ -105,6 +107,7 @@ class Fold:
         self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
         self.billings = Billings(hash_seed)
         self.bills = content.bills or Bills()
+        self.month_records = MonthRecords(erased=content.erased)
         self._loads = load_slots(self.schemas)
         self._with_levels = self.bills.levels.slots(self.schemas)
         self.rules = content.rules

@@ -130,6 +130,11 @@ class Installer:
             cells.name = name
         for alerts, name in zip(partition.fold.alerts.files.files, manifest.alert_files, strict=True):
             alerts.name = name
+        renamed = dict(
+            zip(incoming_checkpoint.staged(manifest).month_files, manifest.month_files, strict=True)
+        )
+        for file in partition.fold.month_records.files:
+            file.name = renamed[file.name]
         names = {(start, end): name for name, start, end in manifest.id_files}
         for ids in partition.judged.dedup.files:
             ids.name = names[ids.start, ids.end]

@@ -5,5 +5,6 @@ successors        maps accounts and offsets to successors
 raw_events        splits the archive
 event_ids         splits the files of remembered event ids
 totals            splits cells, sets, thresholds and dimension values
+month_records     splits the month files
 account_state     splits names, grants, corrections and erasures
 """

@@ -47,6 +47,7 @@ from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.replication.ports import Member
 from tallymark_store.split.account_state import AccountState
 from tallymark_store.split.event_ids import IdSplit
+from tallymark_store.split.month_records import MonthsSplit
 from tallymark_store.split.raw_events import ArchiveSplit
 from tallymark_store.split.successors import Owners, Successors
 from tallymark_store.split.totals import Share, TotalsSplit
@@ -107,6 +108,7 @@ class PartitionSplit:
         )
         self._ids = IdSplit(successors, self._checkpoints, self._owners)
         self._totals = TotalsSplit(successors, self._checkpoints)
+        self._months = MonthsSplit(successors, self._checkpoints)
         self._archive = archives.Manifest(number, "")  # its end says how far events were split
         self._split_ids_end = 0  # exclusive; the successors have the ids of the events below
 
@@ -171,10 +173,11 @@ class PartitionSplit:
         return min(self._archive.end_offset, self._split_ids_end)
 
     def split_cold(self) -> None:
-        """Give the successors the cells and alert records that no event is expected for. Raises DamagedError, DiskError."""
+        """Give the successors the cells, alert records and month records of ended time. Raises DamagedError, DiskError."""
         fold = self.partition.fold
         spill_what_is_over(self.partition, self._scratch.at("checkpoints"))
         self._totals.split_files(fold, self._scratch)
+        self._months.split(fold, self.checkpoint_folder)
         for file in fold.alerts.files.files:  # the heir keeps all alerts
             records = (rows for _, rows in file.pieces(file.start, file.end))
             write_alerts(
@@ -240,6 +243,7 @@ class PartitionSplit:
         manifest, parts = judge_parts(self.partition)
         snapshot = snapshot_of(fold)
         parts |= totals_parts(snapshot)
+        month_files = self._months.split(fold, self.checkpoint_folder)
         accounts = AccountState(self._successors, self._owners, parts, fold)
         for place, share in enumerate(self._totals.shares(fold, snapshot)):
             number, disk = self._successors.numbers[place], self._checkpoints[place]
@@ -261,6 +265,7 @@ class PartitionSplit:
                 cell_files=share.cell_files,
                 alert_files=manifest.alert_files if number == fold.partition else [],
             )
+            listed = checkpoint.with_month_files(listed, month_files[place])
             checkpoint.write_container(disk, listed.state_file, state)
             checkpoint.publish(disk, listed)
             if earlier := checkpoint.unlisted(disk.list(), listed):

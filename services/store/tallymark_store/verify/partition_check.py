@@ -13,6 +13,7 @@ from tallymark_store.archive import manifest as manifests
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.loader import restore
 from tallymark_store.fold.alert_files import AlertFile
+from tallymark_store.fold.month_files import MonthFile
 from tallymark_store.fold.unit_files import SpilledFile
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
@@ -169,21 +170,27 @@ class PartitionCheck:
         return partition
 
     def _are_files_sound(self, partition: Partition) -> bool:
-        """Verify every byte of the files of cells and alerts; damage is a finding."""
+        """Verify every byte of the files of cells, alerts and month records; damage is a finding."""
         count = self._report.count
         fold = partition.fold
-        files: list[SpilledFile | AlertFile] = [*fold.state.spilled.files, *fold.alerts.files.files]
+        files: list[SpilledFile | AlertFile | MonthFile] = [
+            *fold.state.spilled.files,
+            *fold.alerts.files.files,
+            *fold.month_records.files,
+        ]
         for file in files:
             for position in file.damage():
                 self._report.progress(f"partition {self._number}: {file.name}")
                 if position >= 0:
                     self._report.find(
-                        "a block of this file of cells or alert records is corrupt",
+                        "a block of this file is corrupt",
                         file=f"{self._checkpoints}/{file.name}",
                         position=position,
                         partition=self._number,
                     )
-            self._report.looked_at("files of cells and alerts")
+            self._report.looked_at(
+                "month files" if isinstance(file, MonthFile) else "files of cells and alerts"
+            )
         return self._report.count == count
 
     # ------------------------------------------------------------ the log from its first record

@@ -1,0 +1,115 @@
+"""Writes a partition's new month records to month files, in a thread, as a part of its checkpoint.
+
+Each month with new records gets a new file. That file also replaces the month's newest files, as long as each is at most twice
+as large as what it is merged with. A month therefore has few files, and a late adjustment leaves its large file alone. Files of
+different months are never merged: a backup stores an ended month once, and retention deletes whole files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_runtime.disk.paced import PacedFile
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.spilled_files import open_month_file
+from tallymark_store.fold.month_files import MonthFile, MonthFileDamagedError, MonthFileEncoder
+from tallymark_store.fold.month_records import FileGroup, Flush
+
+_log = logging.getLogger(__name__)
+
+SMALL_BYTES: Final = 16 * 1024  # of records: a file with fewer is always merged
+
+
+class MonthFileWriter:
+    """Writes one month file. The file is created with its first record. Close the writer at the end."""
+
+    def __init__(self, disk: Disk, name: str, partition: int, month: int) -> None:
+        self._disk, self._name, self._partition, self._month = disk, name, partition, month
+        self._stack = contextlib.ExitStack()
+        self._open: tuple[PacedFile, MonthFileEncoder] | None = None
+
+    def add(self, kind: int, account: int, records: list[bytes]) -> None:
+        """Add all records of a kind and an account, in the file's order. Raises DiskError."""
+        if self._open is None:
+            paced = PacedFile(self._stack.enter_context(contextlib.closing(self._disk.create(self._name))))
+            self._open = paced, MonthFileEncoder(self._partition, self._month, paced.write)
+        self._open[1].add(kind, account, records)
+
+    def finish(self) -> bool:
+        """Complete and sync the file, but not its folder. Return False if there was no record. Raises DiskError."""
+        if self._open is not None:
+            self._open[0].seal(self._open[1].finish())
+        return self._open is not None
+
+    def close(self) -> None:
+        """Close the file."""
+        self._stack.close()
+
+
+def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[FileGroup, list[MonthFile]]:
+    """Write new records durably, and rewrite the files with texts of erased accounts. Return the files of all months.
+
+    Raises:
+        DiskError: the disk refuses; nothing that was written stays.
+        MonthFileDamagedError: a file that may have texts of an erased account is damaged.
+    """
+    found = {group: list(files) for group, files in flush.files.items()}
+    changed = flush.changed_groups()
+    kept_counts = {group: _kept_count(found.get(group, ()), size) for group, size in changed.items()}
+    purged = {group for group, files in found.items() if any(map(flush.has_erased_texts, files))}
+    kept_counts |= dict.fromkeys(purged, 0)
+    if not kept_counts:
+        return found
+    taken, written = set(disk.list()), list[str]()
+
+    def rewrite(group: FileGroup, kept_count: int) -> list[MonthFile]:
+        # A name is never used again while its file exists, because a manifest or a reader may still need that file.
+        names = (
+            checkpoint.month_file_name(group.month, offset, number, has_texts=group.has_texts)
+            for number in itertools.count()
+        )
+        name, files = next(one for one in names if one not in taken), found.get(group, [])
+        written.append(name)
+        with contextlib.closing(MonthFileWriter(disk, name, partition, group.month)) as writer:
+            for entry in flush.entries(group, files[kept_count:]):
+                writer.add(*entry)
+            has_records = writer.finish()
+        return [*files[:kept_count], *([_opened(disk, name, partition, group)] if has_records else [])]
+
+    try:
+        for group, kept_count in sorted(kept_counts.items()):
+            try:
+                found[group] = rewrite(group, kept_count)
+            except MonthFileDamagedError as error:
+                if group in purged or error.file_name in written:
+                    raise
+                # The month's new records are safe in a file of their own, so old damage stops no checkpoint.
+                _log.error("%s", error.message)
+                found[group] = rewrite(group, len(found[group]))
+        disk.sync_dir()
+    except BaseException:
+        with contextlib.suppress(DiskError):
+            checkpoint.remove(disk, written)
+        raise
+    return {group: files for group, files in found.items() if files}
+
+
+def _kept_count(files: Sequence[MonthFile], new_bytes: int) -> int:
+    """Return how many of a month's files, the oldest first, aren't merged with its new records."""
+    count = len(files)
+    while count and files[count - 1].record_bytes <= max(2 * new_bytes, SMALL_BYTES):
+        count -= 1
+        new_bytes += files[count].record_bytes
+    return count
+
+
+def _opened(disk: Disk, name: str, partition: int, group: FileGroup) -> MonthFile:
+    try:
+        return open_month_file(disk, name, partition)
+    except checkpoint.CheckpointError as error:
+        raise MonthFileDamagedError(partition, name, group.month) from error

@@ -1,0 +1,303 @@
+"""A partition's month records: what it keeps of ended months besides cells, such as closed bills and the ledger's past (ADR 49).
+
+A record is a byte string that belongs to a kind, a month and an account. The fold only appends records, and never reads them, so
+it never waits for a disk. New records stay in memory until the next checkpoint writes them to month files (`month_files`).
+
+Each replica writes its own files. Reads and the digest don't depend on where a record lies.
+"""
+
+from __future__ import annotations
+
+import bisect
+import enum
+import heapq
+import itertools
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
+
+from tallymark_protocol import limits
+from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.month_files import BLOCK_BYTES, Block, MonthFile, digest_of_records
+
+Entry = tuple[int, list[bytes]]  # an account and its records
+
+_CACHED_BLOCKS: Final = 32
+_RECORD_OVERHEAD: Final = 200  # bytes of the Python objects around a record in memory
+_FILE_OVERHEAD: Final = 5_000  # bytes of an open file's objects, and the page of its header
+
+
+class RecordKind(enum.IntEnum):
+    """The kinds of month records. Files store the numbers, which are below 64."""
+
+    BILL = 0
+    BILL_TEXTS = 1
+
+
+# These records hold customers' texts. They lie in separate files, so that an erasure rewrites no quantity.
+TEXT_KINDS: Final = frozenset({RecordKind.BILL_TEXTS})
+
+
+class FileGroup(NamedTuple):
+    """The files that may be merged with each other."""
+
+    month: int
+    has_texts: bool
+
+
+def group_of(file: MonthFile) -> FileGroup:
+    """Return the group of a file."""
+    return FileGroup(file.month, file.kinds[0] in TEXT_KINDS)
+
+
+class _NewRecords:
+    """Records of one kind and month that no file has yet."""
+
+    def __init__(self) -> None:
+        self.by_account: Block = {}
+        self.size = 0  # bytes of memory
+        self._sorted: list[int] = []
+
+    def entries(self, after: int = -1) -> Iterator[Entry]:
+        """Yield the accounts above one, with their records."""
+        if len(self._sorted) != len(self.by_account):
+            self._sorted = sorted(self.by_account)
+        accounts = self._sorted
+        for position in range(bisect.bisect_right(accounts, after), len(accounts)):
+            yield accounts[position], self.by_account[accounts[position]]
+
+
+_Generation = dict[tuple[int, int], _NewRecords]  # by kind and month
+
+
+class Flush(NamedTuple):
+    """The month records as of one offset, for a thread that writes the new ones to files."""
+
+    files: Mapping[FileGroup, Sequence[MonthFile]]  # the oldest first
+    generations: Sequence[_Generation]  # of new records, the oldest first
+    erased: Erased
+    erased_before: Erased  # the files have no texts of these accounts
+
+    def changed_groups(self) -> dict[FileGroup, int]:
+        """Return the groups with new records, and about how many bytes these have."""
+        found: dict[FileGroup, int] = {}
+        for generation in self.generations:
+            for (kind, month), new in generation.items():
+                group = FileGroup(month, kind in TEXT_KINDS)
+                found[group] = found.get(group, 0) + new.size - _RECORD_OVERHEAD * len(new.by_account)
+        return found
+
+    def has_erased_texts(self, file: MonthFile) -> bool:
+        """Return whether a file has texts of an erased account. Raises MonthFileDamagedError."""
+        if self.erased is self.erased_before or not group_of(file).has_texts:
+            return False
+        accounts = self.erased.accounts[self.erased.offsets >= self.erased_before.end].tolist()
+        return any(
+            account in file.read(block)
+            for kind, account in itertools.product(file.kinds, accounts)
+            for block in file.blocks(kind, account, account)
+        )
+
+    def entries(self, group: FileGroup, files: Sequence[MonthFile]) -> Iterator[tuple[int, int, list[bytes]]]:
+        """Yield the kinds, accounts and records of a file that replaces a group's newest files and its new records."""
+        erased = frozenset(self.erased.accounts.tolist() if group.has_texts else ())
+        kinds = {kind for file in files for kind in file.kinds} | {
+            kind
+            for generation in self.generations
+            for kind, month in generation
+            if group == (month, kind in TEXT_KINDS)
+        }
+        for kind in sorted(kinds):
+            key = kind, group.month
+            sources = [file.entries_of(kind) for file in files]
+            sources += [generation[key].entries() for generation in self.generations if key in generation]
+            yield from ((kind, *entry) for entry in _merged(sources) if entry[0] not in erased)
+
+
+class MonthRecords:
+    """The month records of one fold. Reads raise MonthFileDamagedError.
+
+    Args:
+        files: of a checkpoint, the oldest of each group first.
+        erased: as of that checkpoint.
+
+    Attributes:
+        erased: the accounts whose texts are gone.
+        pending_bytes: the memory of the records that no file has yet.
+    """
+
+    def __init__(self, files: Iterable[MonthFile] = (), erased: Erased = NOBODY) -> None:
+        self.erased = self._erased_in_files = erased
+        self.pending_bytes = 0
+        self._files: dict[FileGroup, list[MonthFile]] = {}
+        for file in files:
+            self._files.setdefault(group_of(file), []).append(file)
+        self._generations: list[_Generation] = [{}]  # only the last one takes records
+        self._dropped_before = 0  # the latest argument of `drop_before` since a flush began
+        self._cache: OrderedDict[tuple[MonthFile, int], Block] = OrderedDict()
+        self._months: dict[int, list[int]] = {}  # by kind, as far as `months` was asked
+
+    # ------------------------------------------------------------ changes by the log
+
+    def add(self, kind: RecordKind, month: int, account: int, record: bytes) -> None:
+        """Append a record."""
+        self.add_many(kind, month, (account,), (record,))
+
+    def add_many(
+        self, kind: RecordKind, month: int, accounts: Sequence[int], records: Sequence[bytes]
+    ) -> None:
+        """Append a record for each of some accounts."""
+        if not records:
+            return
+        new = self._generations[-1].get((kind, month))
+        if new is None:
+            new = self._generations[-1][kind, month] = _NewRecords()
+            self._months.pop(kind, None)
+        for account, record in zip(accounts, records, strict=True):
+            new.by_account[account] = [*new.by_account.get(account, ()), record]
+        size = sum(map(len, records)) + _RECORD_OVERHEAD * len(records)
+        new.size += size
+        self.pending_bytes += size
+
+    def drop_before(self, month: int) -> None:
+        """Delete the records of all earlier months. The next checkpoint removes their files."""
+        self._dropped_before = max(self._dropped_before, month)
+        self._use(
+            {group: files for group, files in self._files.items() if group.month >= month},
+            [{key: new for key, new in one.items() if key[1] >= month} for one in self._generations],
+        )
+
+    def _use(self, files: dict[FileGroup, list[MonthFile]], generations: list[_Generation]) -> None:
+        self._files, self._generations = files, generations
+        self.pending_bytes = sum(new.size for generation in generations for new in generation.values())
+        self._cache.clear()
+        self._months.clear()
+
+    # ------------------------------------------------------------ reads
+
+    def months(self, kind: RecordKind) -> list[int]:
+        """Return the months with records of a kind, ascending. No file is read. Don't change the list."""
+        if kind not in self._months:
+            found = {month for generation in self._generations for own, month in generation if own == kind}
+            self._months[kind] = sorted(found.union(file.month for file in self.files if kind in file.kinds))
+        return self._months[kind]
+
+    def of(self, kind: RecordKind, month: int, account: int) -> list[bytes]:
+        """Return an account's records, the oldest first. On the event loop, call `load` first."""
+        if kind in TEXT_KINDS and self.erased.offset_of(account) >= 0:
+            return []
+        blocks = [
+            self._read(file, block)
+            for file in self._files_of(kind, month)
+            for block in file.blocks(kind, account, account)
+        ]
+        blocks += [new.by_account for new in self._new_of(kind, month)]
+        return [record for block in blocks for record in block.get(account, ())]
+
+    def scan(self, kind: RecordKind, month: int, after: int = -1) -> Iterator[Entry]:
+        """Yield the accounts above one in ascending order, each with its records. On the event loop, call `load` first."""
+        sources = [self._entries_of(file, kind, after) for file in self._files_of(kind, month)]
+        entries = _merged([*sources, *(new.entries(after) for new in self._new_of(kind, month))])
+        if kind in TEXT_KINDS and self.erased.end:
+            return (entry for entry in entries if self.erased.offset_of(entry[0]) < 0)
+        return entries
+
+    async def load(
+        self,
+        offload: Callable[..., Awaitable[Any]],
+        kind: RecordKind | Iterable[RecordKind],
+        months: Iterable[int],
+        first_account: int = 0,
+        last_account: int = limits.ACCOUNT_ID_MAX,
+        *,
+        count: int | None = None,
+    ) -> None:
+        """Have a thread bring the records of some accounts into the page cache, so that the next reads don't wait for the disk.
+
+        Both accounts are included. With `count`, only that many accounts of each kind and month are needed. Without
+        a file of these months, the call doesn't yield to the event loop.
+        """
+        kinds = [kind] if isinstance(kind, RecordKind) else list(kind)
+        wanted = [(file, one) for month in months for one in kinds for file in self._files_of(one, month)]
+        if wanted and first_account <= last_account:
+            await offload(_load, wanted, max(first_account, 0), last_account, count)
+
+    def _files_of(self, kind: RecordKind, month: int) -> list[MonthFile]:
+        files = self._files.get(FileGroup(month, kind in TEXT_KINDS), ())
+        return [file for file in files if kind in file.kinds]
+
+    def _new_of(self, kind: RecordKind, month: int) -> list[_NewRecords]:
+        return [generation[kind, month] for generation in self._generations if (kind, month) in generation]
+
+    def _entries_of(self, file: MonthFile, kind: int, after: int) -> Iterator[Entry]:
+        for block in file.blocks(kind, after + 1) if after < limits.ACCOUNT_ID_MAX else ():
+            yield from (entry for entry in self._read(file, block).items() if entry[0] > after)
+
+    def _read(self, file: MonthFile, block: int) -> Block:
+        # Taken out and put back in single steps, because a thread that holds the totals may read too.
+        found = self._cache.pop((file, block), None) or file.read(block)
+        self._cache[file, block] = found
+        if len(self._cache) > _CACHED_BLOCKS:
+            self._cache.popitem(last=False)
+        return found
+
+    # ------------------------------------------------------------ files
+
+    @property
+    def files(self) -> list[MonthFile]:
+        """The files by month, the oldest of each group first."""
+        return listed(self._files)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of `files`."""
+        return [file.name for file in self.files]
+
+    def begin_flush(self) -> Flush:
+        """Return the records as they are now. Later records don't belong to the flush. One flush runs at a time."""
+        generations = [generation for generation in self._generations if generation]
+        self._generations, self._dropped_before = [*generations, {}], 0
+        return Flush(dict(self._files), generations, self.erased, self._erased_in_files)
+
+    def end_flush(self, flush: Flush, files: Mapping[FileGroup, Sequence[MonthFile]]) -> None:
+        """Read from the files that have all records of a flush. A flush that fails needs no call."""
+        self._erased_in_files = flush.erased
+        if flush.generations or files != flush.files:
+            kept = {group: list(own) for group, own in files.items() if group.month >= self._dropped_before}
+            self._use(kept, self._generations[-1:])
+
+    def memory_bytes(self) -> int:
+        """Return about the memory of new records, cached blocks and open files."""
+        file_count = sum(map(len, self._files.values()))
+        return self.pending_bytes + 2 * BLOCK_BYTES * len(self._cache) + _FILE_OVERHEAD * file_count
+
+    def digest(self) -> int:
+        """Return a digest of all records but texts, whose erasure reaches each replica's files at another time."""
+        in_files = sum(file.digest for file in self.files if not group_of(file).has_texts)
+        return in_files + sum(
+            digest_of_records(kind, month, account, records)
+            for generation in self._generations
+            for (kind, month), new in generation.items()
+            if kind not in TEXT_KINDS
+            for account, records in new.by_account.items()
+        )
+
+
+def listed(files: Mapping[FileGroup, Sequence[MonthFile]]) -> list[MonthFile]:
+    """Return files in the order of a manifest."""
+    return [file for group in sorted(files) for file in files[group]]
+
+
+def _merged(sources: Sequence[Iterator[Entry]]) -> Iterator[Entry]:
+    """Yield each account of some sources once, with the records of the first source first."""
+    if len(sources) == 1:
+        yield from sources[0]
+        return
+    for account, entries in itertools.groupby(heapq.merge(*sources, key=itemgetter(0)), itemgetter(0)):
+        yield account, [record for _, records in entries for record in records]
+
+
+def _load(wanted: Sequence[tuple[MonthFile, int]], first: int, last: int, count: int | None) -> None:
+    for file, kind in wanted:
+        file.load(kind, first, last, count)

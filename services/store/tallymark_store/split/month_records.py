@@ -1,0 +1,58 @@
+"""Splits a partition's month records: each successor gets its accounts' share of each month file, under the same name."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+from tallymark_runtime.disk import Disk
+from tallymark_store.checkpoints.month_writer import MonthFileWriter, write_months
+from tallymark_store.fold import Fold
+from tallymark_store.fold.month_files import MonthFile
+from tallymark_store.split.successors import Successors
+
+
+class MonthsSplit:
+    """Splits one partition's month records.
+
+    Args:
+        successors: of the partition.
+        disks: the folder of each successor's checkpoint.
+    """
+
+    def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
+        self._successors = successors
+        self._disks = disks
+        self._has_share: dict[
+            str, list[bool]
+        ] = {}  # by the name of a file that was split, for each successor
+
+    def split(self, fold: Fold, folder: Disk) -> list[list[str]]:
+        """Write the fold's new records to files in its folder, and split the files that earlier calls haven't split.
+
+        Returns:
+            The names of each successor's files.
+
+        Raises:
+            DamagedError, DiskError: a file can't be read or written.
+        """
+        records = fold.month_records
+        flush = records.begin_flush()
+        records.end_flush(flush, write_months(folder, fold.partition, fold.applied, flush))
+        for file in records.files:
+            if file.name not in self._has_share:
+                self._has_share[file.name] = self._split_file(file)
+        return [
+            [name for name in records.names if self._has_share[name][successor]]
+            for successor in range(len(self._disks))
+        ]
+
+    def _split_file(self, file: MonthFile) -> list[bool]:
+        with contextlib.ExitStack() as stack:
+            writers = [
+                stack.enter_context(contextlib.closing(MonthFileWriter(disk, file.name, number, file.month)))
+                for disk, number in zip(self._disks, self._successors.numbers, strict=True)
+            ]
+            for kind, account, records in file.entries():
+                writers[self._successors.of_one(account)].add(kind, account, records)
+            return [writer.finish() for writer in writers]
