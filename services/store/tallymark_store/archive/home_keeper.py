@@ -84,12 +84,7 @@ class HomeKeeper:
     @property
     def waiting_bytes(self) -> int:
         """How much of the archives is still to be sent."""
-        return sum(
-            file.bytes
-            for archive in self._archives.values()
-            for file in archive.manifest.files
-            if _is_to_send(file)
-        )
+        return sum(file.bytes for archive in self._archives.values() for file in _to_send(archive.manifest))
 
     def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
         """Return whether the home is known to have no objects of a partition's copies here but those that a manifest lists."""
@@ -156,7 +151,7 @@ class HomeKeeper:
             return 0
         objects = objects_of(number, archive.manifest.copy_id)
         waiting = self._pinned.names(number) | {file.name for file in archive.unblanked()}
-        to_send = (file for file in archive.manifest.files if _is_to_send(file) and file.name not in waiting)
+        to_send = (file for file in _to_send(archive.manifest) if file.name not in waiting)
         file = next((f for f in to_send if f"{objects}/{f.object_name}" not in self._damaged), None)
         if file is not None:
             return await self._send(archive, file, objects)
@@ -317,8 +312,8 @@ def has_had_objects(disk: Disk, number: int) -> bool:
     return any(partition == number for partition, _ in _read_copies(disk))
 
 
-def _is_to_send(file: ArchiveFile) -> bool:
-    return not file.at_home and merge_policy.is_full(file)
+def _to_send(manifest: Manifest) -> list[ArchiveFile]:
+    return merge_policy.final_files(manifest.files, manifest.gaps)
 
 
 def _remove_cached(disk: Disk) -> None:

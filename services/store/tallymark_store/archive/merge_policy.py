@@ -8,13 +8,20 @@ Files are grouped into **tiers** by row count: below BASE_ROWS, below FAN_IN tim
 tier or lower tiers are merged into one, up to the maximum size. A file of more than half the maximum size is **full**, and is
 never merged again. An event is therefore rewritten about once per tier, or once in total on a store under load. No run of FAN_IN
 adjacent files of one tier and lower tiers remains.
+
+No merge reaches across months, so that a backup stores an ended month once. A file's month is that of the latest event in it or
+in an earlier file, so late events count with the month in which they came. A month has ended when a file of
+a later month follows. Its files are then merged once more, whatever their tiers, and are **final**, like full files.
 """
 
 from __future__ import annotations
 
 import bisect
+import itertools
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
+
+import numpy as np
 
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
@@ -65,33 +72,67 @@ def tier_of(file: ArchiveFile) -> int:
 
 
 def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> tuple[int, int] | None:
-    """Return which files [first, last) to merge next, of the lowest tier that has enough; None where no tier has.
+    """Return which files [first, last) to merge next: of an ended month, or of the lowest tier that has enough; or None.
 
     Args:
         files: of an archive, in offset order.
         gaps: ranges of offsets that no merged file may reach across.
     """
-    # The next gap behind each file: two files with the same next gap have no gap between them.
-    ahead = [bisect.bisect_right(gaps, (file.start_offset,)) for file in files]
-    tiers = [None if file.at_home or is_full(file) else tier_of(file) for file in files]
-    for tier in sorted({tier for tier in tiers if tier is not None}):
-        first = 0  # of the present run of files of this tier and below
-        for place, own in enumerate(tiers):
-            if place and ahead[place] != ahead[place - 1]:
-                first = place
-            if own is None or own > tier:
+    runs = _runs(files, gaps)
+    for run in runs:
+        if run.has_ended and run.end - run.first > 1:
+            return run.first, _end_of(files, run.first, min(run.end, run.first + FAN_IN))
+    runs = [run for run in runs if run.end - run.first >= FAN_IN]
+    tiers = {place: tier_of(files[place]) for run in runs for place in range(run.first, run.end)}
+    for tier, run in itertools.product(sorted(set(tiers.values())), runs):
+        first = run.first  # of the present run of files of this tier and below
+        for place in range(run.first, run.end):
+            if tiers[place] > tier:
                 first = place + 1
             elif place + 1 - first == FAN_IN:
-                return first, _end_of(files, first)
+                return first, _end_of(files, first, place + 1)
     return None
 
 
-def _end_of(files: Sequence[ArchiveFile], first: int) -> int:
-    """Return the end of the files of a run that fit into one. At least two do, because no file is full."""
+def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> list[ArchiveFile]:
+    """Return the files that are never merged again, and aren't at home yet. The arguments are those of `next_merge`."""
+    alone = {run.first for run in _runs(files, gaps) if run.has_ended and run.end - run.first == 1}
+    return [
+        file for place, file in enumerate(files) if place in alone or (is_full(file) and not file.at_home)
+    ]
+
+
+class _Run(NamedTuple):
+    """Adjacent files [first, end) of one month that may be merged."""
+
+    first: int
+    end: int
+    has_ended: bool
+
+
+def _runs(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list[_Run]:
+    times = np.array([file.max_time_ns for file in files], dtype="datetime64[ns]")
+    months = np.maximum.accumulate(times.astype("datetime64[M]").astype(np.int64)).tolist()
+    # Two files with the same next gap have no gap between them.
+    keys = [
+        None if file.at_home or is_full(file) else (month, bisect.bisect_right(gaps, (file.start_offset,)))
+        for file, month in zip(files, months, strict=True)
+    ]
+    runs, first = [], 0
+    for key, same in itertools.groupby(keys):
+        end = first + len(list(same))
+        if key is not None:
+            runs.append(_Run(first, end, has_ended=key[0] < months[-1]))
+        first = end
+    return runs
+
+
+def _end_of(files: Sequence[ArchiveFile], first: int, end: int) -> int:
+    """Return the end of those files [first, end) that fit into one. At least two do, because no file is full."""
     rows = size = 0
-    for place in range(first, first + FAN_IN):
+    for place in range(first, end):
         rows += files[place].rows
         size += files[place].bytes
         if rows > ROWS_MAX or size > BYTES_MAX:
             return place
-    return first + FAN_IN
+    return end

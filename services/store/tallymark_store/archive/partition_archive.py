@@ -98,6 +98,7 @@ class PartitionArchive:
         self._shared = shared
         self._names: MetricNames | None = None  # as of the last slice
         self._next_rules_ns = now_ns
+        self._merged: Manifest | None = None  # a manifest in which nothing is left to merge
 
     @property
     def is_current(self) -> bool:
@@ -165,8 +166,11 @@ class PartitionArchive:
 
     async def merge_next(self) -> None:
         """Merge some files into one, if the merge policy finds any."""
+        if self._merged is self.manifest:
+            return
         chosen = merge_policy.next_merge(self.manifest.files, self.manifest.gaps)
         if chosen is None:
+            self._merged = self.manifest
             return
         shared, (first, last) = self._shared, chosen
         began_ns = shared.clock.monotonic_ns()

@@ -22,6 +22,7 @@ from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.home import Home
 from tallymark_store.archive.home_keeper import HomeKeeper
 from tallymark_store.archive.manifest import Manifest
+from tallymark_store.archive.partition_archive import PartitionArchive
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.record_source import WalSource
@@ -356,7 +357,7 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     for _ in range(4):
         await world.archiver.take_all()
     with monkeypatch.context() as patch:
-        patch.setattr(merge_policy, "next_merge", lambda *_: None)
+        patch.setattr(PartitionArchive, "merge_next", lambda _: asyncio.sleep(0))
         for _ in range(3):
             world.send(9)
             await world.archiver.take_all()

@@ -277,3 +277,21 @@ def test_full_files_are_not_merged() -> None:
     assert merge_policy.next_merge([]) is None
     assert merge_policy.next_merge(sized([10] * 15)) is None
     assert merge_policy.next_merge(sized([10] * 17)) == (0, 16)
+
+
+def test_an_ended_month_is_merged_once_and_never_with_another() -> None:
+    """Late events count with the month in which they came."""
+    day_ns = 86_400 * 10**9
+    files: list[ArchiveFile] = []
+    finals: set[str] = set()
+    for day in range(365):
+        start = files[-1].end_offset if files else 0
+        time_ns = 0 if day % 10 == 5 else day * day_ns
+        files.append(msgspec.structs.replace(listed(start, start + 9, 9), max_time_ns=time_ns))
+        while (chosen := merge_policy.next_merge(files)) is not None:
+            latest_ns = max(file.max_time_ns for file in files[slice(*chosen)])
+            files = merged(files, chosen)
+            files[chosen[0]] = msgspec.structs.replace(files[chosen[0]], max_time_ns=latest_ns)
+        assert finals <= {file.name for file in files}
+        finals |= {file.name for file in merge_policy.final_files(files)}
+    assert [file.rows // 9 for file in files if file.name in finals][:3] == [31, 28, 31]
