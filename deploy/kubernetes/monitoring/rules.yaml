@@ -36,8 +36,8 @@ spec:
           expr: min_over_time(tallymark_ingest_full[1m]) > 0
           annotations: {summary: "{{ $labels.instance }} holds callers back"}
         - alert: CheckpointOld
-          expr: tallymark_store_checkpoint_age_seconds > 600 and rate(tallymark_store_folded_events_total[10m]) > 0
-          annotations: {summary: "{{ $labels.instance }} has taken no checkpoint for {{ $value }} s"}
+          expr: tallymark_store_checkpoint_overdue_seconds > 600
+          annotations: {summary: "{{ $labels.instance }} has failed for {{ $value }} s to take a checkpoint that is due"}
         - alert: ArchiveRefused
           expr: max by (instance, partition) (tallymark_partition_archive_refused) > 0
           annotations: {summary: "{{ $labels.instance }} can't use its archive of partition {{ $labels.partition }}"}

@@ -123,8 +123,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     wal_segment_bytes: int = 64 * 1024 * 1024
     # The log size above which writes are refused. 0: as much as the disk holds.
     log_bytes_max: int = 0
-    # The time between checkpoints.
-    checkpoint_interval_seconds: float = 60.0
+    # The longest time between checkpoints. They come sooner when the log has grown by a tenth of their size.
+    checkpoint_interval_seconds: float = 3600.0
     # The number of events after which a partition gets a checkpoint, or its number of cells in memory if that is more.
     checkpoint_events: int = 5_000_000
     # `on` keeps raw events as Parquet files, and trims the log. With `off` the log grows for ever, or until the first

@@ -242,6 +242,7 @@ def compose(
         clock,
         interval_s=config.checkpoint_interval_s,
         events_max=config.checkpoint_events,
+        log_bytes_max=config.wal.log_bytes_max,
         id_budget=IdBudget(id_bytes),
         archiving=archiving,
         expire=loans.expire,

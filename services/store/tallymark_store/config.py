@@ -25,7 +25,7 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which others reach this store; empty: the address that it listens on
     wal: WalConfig = WalConfig()
-    checkpoint_interval_s: float = 60.0
+    checkpoint_interval_s: float = 3_600.0
     checkpoint_events: int = 5_000_000
     archive: str = ""  # "on", or "": no archive
     archive_events: int = 500_000

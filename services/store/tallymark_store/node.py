@@ -32,7 +32,7 @@ _START_S: Final = 30.0  # a store that has the only copies leads them by then, o
 
 
 class StoreNode:
-    """One store. `start` it; `hand_over` and `close` it at the end.
+    """One store. `start` it; `hand_over`, `take_last_checkpoints` and `close` at the end.
 
     Attributes:
         failed: set when the process must end, because its log or its coordinator cannot be trusted any more.
@@ -51,6 +51,7 @@ class StoreNode:
         self._erased: set[int] = set()  # the accounts of `_erasures`
         self._has_erasure = asyncio.Event()
         self._is_watching = False
+        self._has_started = False
         self._second_metrics = SecondMetrics()
         self.parts: StoreParts | None = None
         self._config = config
@@ -157,6 +158,7 @@ class StoreNode:
             await self._wait_leading(parts)
             # A restored server shows no erased account, even for a moment.
             await parts.calls.erasures.log_due()
+        self._has_started = True
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
             ports.report(
                 "a restore was not ended: periods that were open at the backup are not sealed. Resend the events from after the "
@@ -199,6 +201,11 @@ class StoreNode:
         if not self.failed.is_set():
             await hand_over(self.parts.store)
         self.parts.store.tail.close()
+
+    async def take_last_checkpoints(self) -> None:
+        """Take the checkpoints that shorten the next start. Other stores must still be able to reach this one."""
+        if self.parts is not None and self._has_started and not self.failed.is_set():
+            await self.parts.checkpointer.take_at_stop()
 
     async def close(self) -> None:
         """Sync the log, give up all keys at the coordinator, and stop. Call it once."""

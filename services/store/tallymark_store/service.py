@@ -119,8 +119,9 @@ class StoreService(HandlerBase):
         await self.node.start(self.address)
 
     async def close(self) -> None:
-        """Hand the leaderships over, answer the requests under way, sync the log, stop. Call it once."""
+        """Hand the leaderships over, take checkpoints, answer the requests under way, sync the log, stop. Call it once."""
         await self.node.hand_over()
+        await self.node.take_last_checkpoints()
         await self._server.close()
         await self.node.close()
         self._threads.close()

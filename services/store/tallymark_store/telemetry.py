@@ -60,6 +60,12 @@ CHECKPOINT_AGE = Family(
     "Time since the last checkpoint, or start.",
     scale=NS,
 )
+CHECKPOINT_OVERDUE = Family(
+    "tallymark_store_checkpoint_overdue_seconds",
+    "gauge",
+    "Time for which a checkpoint has been due; 0 if none is.",
+    scale=NS,
+)
 CHECKPOINT_SECONDS = Family(
     "tallymark_store_checkpoint_seconds", "gauge", "Duration of the last checkpoint.", scale=NS
 )
@@ -278,6 +284,7 @@ class StoreTelemetry:
         scrape.add(RECYCLED_BYTES, checkpointer.recycled_bytes)
         scrape.add(CHECKPOINTS, checkpointer.count)
         scrape.add(CHECKPOINT_AGE, now_ns - checkpointer.finished_ns)
+        scrape.add(CHECKPOINT_OVERDUE, checkpointer.overdue_ns())
         scrape.add(CHECKPOINT_SECONDS, checkpointer.took_ns)
         scrape.add(SNAPSHOTS, snapshots.sending.sent, "sent")
         scrape.add(SNAPSHOTS, snapshots.installed, "installed")

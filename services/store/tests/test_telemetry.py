@@ -98,7 +98,8 @@ def _figures(
     clock = clock or ManualClock()
     parts = SimpleNamespace(
         store=store,
-        checkpointer=checkpointer or SimpleNamespace(count=0, finished_ns=0, took_ns=0, recycled_bytes=0),
+        checkpointer=checkpointer
+        or SimpleNamespace(count=0, finished_ns=0, took_ns=0, recycled_bytes=0, overdue_ns=int),
         snapshots=snapshots
         or SimpleNamespace(sending=SimpleNamespace(sent=0, sent_bytes=0), installed=0, received_bytes=0),
         archiver=archiver,
@@ -223,7 +224,9 @@ def test_each_partition_has_its_positions_role_and_lag():
 def test_the_log_and_the_checkpoints_have_figures():
     """The durations of syncs are a histogram in seconds. The age of the last checkpoint grows."""
     clock = ManualClock(monotonic_ns=100 * S)
-    checkpointer = SimpleNamespace(count=3, finished_ns=40 * S, took_ns=S // 2, recycled_bytes=2**20)
+    checkpointer = SimpleNamespace(
+        count=3, finished_ns=40 * S, took_ns=S // 2, recycled_bytes=2**20, overdue_ns=lambda: 7 * S
+    )
     found = _figures(_store([], []), checkpointer, clock)
     assert found["tallymark_store_sync_seconds_count", ()] == 1
     assert found["tallymark_store_sync_seconds_bucket", (("le", "0.0001"),)] == 0
@@ -237,6 +240,7 @@ def test_the_log_and_the_checkpoints_have_figures():
     assert found["tallymark_store_backlog_bytes", ()] == 77
     assert found["tallymark_store_held_tails", ()] == 2
     assert found["tallymark_store_checkpoints_total", ()] == 3
+    assert found["tallymark_store_checkpoint_overdue_seconds", ()] == pytest.approx(7)
     assert found["tallymark_store_checkpoint_age_seconds", ()] == pytest.approx(60)
     assert found["tallymark_store_checkpoint_seconds", ()] == 0.5
 

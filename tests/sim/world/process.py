@@ -204,6 +204,7 @@ class Process:
     async def _end(self, node: StoreNode) -> None:
         """End the node gracefully."""
         await node.hand_over()
+        await node.take_last_checkpoints()
         await node.close()
 
     def _ports(self, coordinator: SimCoordinator) -> Ports:

@@ -7,6 +7,7 @@ partition needs is dropped (`log_recycler`). Files of event ids are merged concu
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Collection
 
@@ -21,7 +22,7 @@ from tallymark_store.checkpoints.log_recycler import Recycler
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoints
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.schedule import Standing, due
+from tallymark_store.checkpoints.schedule import Standing, due, spacing_ns
 from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -32,6 +33,8 @@ _log = logging.getLogger(__name__)
 POLL_S = 0.25  # between two looks whether a checkpoint is due
 RETRY_S = 10.0  # after the disk has refused one
 COUNTED_AGAIN_NS = 1_000_000_000  # between attempts, while the log is kept for totals that were counted again
+STOP_LOG_BYTES = 256 * 1024  # a start folds less log than this sooner than a stop writes a checkpoint
+STOP_S = 20.0  # a stop waits no longer for its checkpoints
 
 
 class Checkpointer:
@@ -43,8 +46,9 @@ class Checkpointer:
         manifests: publishes the checkpoints.
         pins: keep log and files from being removed.
         clock: for intervals.
-        interval_s: a partition's checkpoint is due so long after the last, if anything was folded since.
+        interval_s: a partition's checkpoint is due so long after the last at the latest, if anything was folded since.
         events_max: each partition has a checkpoint in turn for so many events of all partitions; see `schedule`.
+        log_bytes_max: the size at which the log is full; None: as the disk allows.
         id_budget: how much memory event ids may take.
         archiving: says whether the log is dropped: only as far as the archive has its events, if there is one.
         expire: called before the log is dropped: removes the pins of readers that have asked for nothing in a while.
@@ -68,6 +72,7 @@ class Checkpointer:
         *,
         interval_s: float,
         events_max: int,
+        log_bytes_max: int | None = None,
         id_budget: IdBudget,
         archiving: Archiving,
         expire: Callable[[], None],
@@ -82,6 +87,8 @@ class Checkpointer:
         self._clock = clock
         self._interval_ns = int(interval_s * 1e9)
         self._events_max = events_max
+        self._log_bytes_max = log_bytes_max
+        self._offload = offload
         self._ids = IdSpilling(store, manifests, id_budget, damage, offload)
         self._partitions = PartitionCheckpoints(
             store, manifests, self._ids, archiving=archiving, offload=offload
@@ -99,12 +106,26 @@ class Checkpointer:
         self._started_ns = clock.monotonic_ns()
         # By partition: when its last attempt was begun, and at which offset.
         self._last: dict[int, tuple[int, int]] = {}
+        # By partition: since when a checkpoint is due that no attempt has published.
+        self._owed_ns: dict[int, int] = {}
+        self._asked: set[int] = set()  # partitions whose next record makes a checkpoint due
+        self._state_files: dict[int, tuple[str, int]] = {}  # by partition: the newest one's name and bytes
+
+    def ask(self, number: int) -> None:
+        """Make a partition's checkpoint due as soon as it has a new record: the state has shrunk."""
+        self._asked.add(number)
+
+    def overdue_ns(self) -> int:
+        """Return for how long a checkpoint has been due without being published; 0 if none is due."""
+        now_ns = self._clock.monotonic_ns()
+        return now_ns - min(self._owed_ns.values(), default=now_ns)
 
     async def run(self) -> None:
         """Take checkpoints for ever, whenever one is due."""
         pace = Pace(self._store)
         while True:
             await pace.pause(POLL_S, self.count)
+            await self._measure_state_files()
             standings = self._standings()
             numbers: list[int] | None = self._due(standings)
             is_idle = not any(standing.events for standing in standings.values())
@@ -122,6 +143,32 @@ class Checkpointer:
                     _log.exception("no checkpoint could be taken")
                     await asyncio.sleep(RETRY_S)
 
+    async def take_at_stop(self) -> None:
+        """Take the checkpoints that shorten the next start. A failure only makes that start longer."""
+        numbers = [
+            number
+            for number, standing in self._standings().items()
+            if (standing.log_bytes + standing.pending_bytes >= STOP_LOG_BYTES or number in self._asked)
+            # A leader without a majority would wait in vain for its last records to be committed.
+            and self._store.partitions[number].judged.end <= self._store.partitions[number].high_watermark
+        ]
+        if not numbers:
+            return
+        try:
+            async with asyncio.timeout(STOP_S):
+                await self.take(numbers)
+        except Exception as error:
+            _log.warning("no checkpoint could be taken before the stop: %r", error)
+
+    async def _measure_state_files(self) -> None:
+        for number, manifest in list(self._manifests.items()):
+            name = manifest.state_file
+            if self._state_files.get(number, ("", 0))[0] != name:
+                size = 0  # of a file that can't be opened: the next checkpoint comes early
+                with contextlib.suppress(DiskError):
+                    size = await self._offload(_size_of, self._manifests.folder(number), name)
+                self._state_files[number] = name, size
+
     def _standings(self) -> dict[int, Standing]:
         now_ns = self._clock.monotonic_ns()
         return {
@@ -138,11 +185,26 @@ class Checkpointer:
         last = max([offset for offset in offsets if offset <= partition.applied], default=0)
         fold = partition.fold
         return Standing(
-            partition.applied - last, now_ns - began_ns, fold.state.cell_count - fold.state.spilled_cell_count
+            events=partition.applied - last,
+            waited_ns=now_ns - began_ns,
+            cells=fold.state.cell_count - fold.state.spilled_cell_count,
+            log_bytes=self._log_bytes_from(partition, last),
+            state_bytes=self._state_files.get(partition.partition, ("", 0))[1],
+            pending_bytes=fold.month_records.pending_bytes,
         )
+
+    def _log_bytes_from(self, partition: Partition, offset: int) -> int:
+        """Return about how much log, of all partitions, begins with a partition's record at an offset."""
+        index, wal = partition.index, self._store.wal
+        number = index.find(max(offset, index.log_start))
+        if number < 0:
+            return 0
+        row, end = index.row(number), wal.synced_end
+        return max((end.segment - row.segment) * wal.segment_bytes + end.position - row.position, 0)
 
     def _due(self, standings: dict[int, Standing]) -> list[int]:
         """Return the partitions of which a checkpoint is due."""
+        self._owed_ns = {number: since for number, since in self._owed_ns.items() if number in standings}
         if self._ids.is_checkpoint_due():
             return [number for number, standing in standings.items() if standing.events > 0]
         counted_again = [
@@ -150,8 +212,19 @@ class Checkpointer:
             for number, standing in standings.items()
             if self._store.partitions[number].needs_log and standing.waited_ns >= COUNTED_AGAIN_NS
         ]
-        usual = due(standings, interval_ns=self._interval_ns, events_max=self._events_max)
-        return sorted({*counted_again, *usual})
+        asked = [
+            number
+            for number, standing in standings.items()
+            if (number in self._owed_ns and standing.waited_ns >= spacing_ns(self._interval_ns))
+            or (number in self._asked and standing.events > 0)
+        ]
+        usual = due(
+            standings,
+            interval_ns=self._interval_ns,
+            events_max=self._events_max,
+            log_bytes_max=self._log_bytes_max,
+        )
+        return sorted({*counted_again, *asked, *usual})
 
     async def take(self, numbers: Collection[int] | None = None) -> None:
         """Take checkpoints of these partitions, or of all, and drop the log below them.
@@ -168,8 +241,15 @@ class Checkpointer:
                     continue
                 tried = self._last.get(number, (0, 0))[1]
                 self._last[number] = (self._clock.monotonic_ns(), partition.applied)
+                self._owed_ns.setdefault(number, began_ns)
+                offset, before = partition.applied, self._manifests.get(number)
+                if before is None or before.offset != offset:
+                    self._asked.discard(number)
                 try:
                     await self._partitions.take(partition)
+                    after = self._manifests.get(number)
+                    if (0 if after is None else after.offset) >= offset:
+                        self._owed_ns.pop(number, None)
                 except Exception as error:
                     if self._store.stopped.is_set():
                         raise
@@ -185,3 +265,8 @@ class Checkpointer:
             self.count += 1
             self.finished_ns = self._clock.monotonic_ns()
             self.took_ns = self.finished_ns - began_ns
+
+
+def _size_of(disk: Disk, name: str) -> int:
+    with contextlib.closing(disk.open(name)) as file:
+        return file.size()

@@ -1,11 +1,16 @@
 """Decides which partitions are due for a checkpoint.
 
-Pure. Startup folds the events logged after the checkpoints, so there must never be many such events. But a checkpoint writes all
-of a partition's cells, so checkpoints must not be frequent either. Each partition is therefore checkpointed once per N events,
-where N is the number of cells in memory or a configured number, whichever is larger. At most about a hundred bytes are then
-written per event.
+Pure. Startup folds the log after the checkpoints, so that log must never be long. But a checkpoint writes all that a partition
+has in memory, so checkpoints must not be frequent either. A partition with new records is due:
 
-The partitions' checkpoints are staggered. The partition that is due has its full share of the N events after its checkpoint, the
+- when the store's log has grown by a tenth of the store's state files since the first of these records, but at most once a
+  minute. The whole log counts, because all partitions share its segments, and a quiet partition would keep them all;
+- when the month records that wait for their files take a tenth of that size, and at least `PENDING_BYTES`;
+- after the configured interval, an hour by default;
+- once per N events, where N is the number of cells in memory or a configured number, whichever is larger. At most about a
+  hundred bytes are then written per event.
+
+Checkpoints by events are staggered. The partition that is due has its full share of the N events after its checkpoint, the
 next partition somewhat fewer, and the most recently checkpointed partition hardly any. With many partitions, this halves the
 events to replay compared with checkpointing all partitions at once, for the same number of bytes written.
 """
@@ -13,8 +18,14 @@ events to replay compared with checkpointing all partitions at once, for the sam
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
+
+STATE_SHARE: Final = 10  # a log of this part of the state's size makes a checkpoint due
+PENDING_BYTES: Final = 64 * 1024 * 1024  # of the month records of all partitions
+_SPACING_NS: Final = 60_000_000_000
+_SPACINGS: Final = 60  # in an interval, at most: a long interval asks for few checkpoints
 
 
 class Standing(msgspec.Struct, frozen=True):
@@ -23,18 +34,41 @@ class Standing(msgspec.Struct, frozen=True):
     events: int  # beyond its last checkpoint, or the last attempt at one
     waited_ns: int  # since that was begun
     cells: int  # in memory
+    log_bytes: int = 0  # of the store's log, from the first record that the checkpoint lacks
+    state_bytes: int = 0  # of the checkpoint's state file
+    pending_bytes: int = 0  # of month records that are in memory only
 
 
-def due(partitions: Mapping[int, Standing], *, interval_ns: int, events_max: int) -> list[int]:
+def spacing_ns(interval_ns: int) -> int:
+    """Return the least time between two checkpoints that the log's size makes due."""
+    return min(interval_ns, max(_SPACING_NS, interval_ns // _SPACINGS))
+
+
+def due(
+    partitions: Mapping[int, Standing], *, interval_ns: int, events_max: int, log_bytes_max: int | None = None
+) -> list[int]:
     """Return the numbers of the partitions whose turn it is.
 
     Args:
         partitions: those that are served, by number.
         interval_ns: after so long a partition's turn has come, if it has any new event.
         events_max: of all partitions together, between two turns of the same one, where there are fewer cells.
+        log_bytes_max: the size at which the log is full; None: as the disk allows.
     """
+    enough_bytes = sum(standing.state_bytes for standing in partitions.values()) // STATE_SHARE
+    if sum(standing.pending_bytes for standing in partitions.values()) >= max(enough_bytes, PENDING_BYTES):
+        fullest = max(partitions, key=lambda number: partitions[number].pending_bytes)
+        if partitions[fullest].events > 0:
+            return [fullest]
+    if log_bytes_max is not None:
+        enough_bytes = min(enough_bytes, log_bytes_max // 4)
+
+    def is_late(standing: Standing) -> bool:
+        has_enough = standing.log_bytes >= enough_bytes
+        return standing.waited_ns >= (spacing_ns(interval_ns) if has_enough else interval_ns)
+
     changed = [number for number, standing in partitions.items() if standing.events > 0]
-    late = [number for number in changed if partitions[number].waited_ns >= interval_ns]
+    late = [number for number in changed if is_late(partitions[number])]
     if late or not changed:
         return late
     whole = max(events_max, sum(standing.cells for standing in partitions.values()))
