@@ -14,7 +14,7 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 
 .PHONY: integration load
 
-.PHONY: compiler docs signatures sim etcd proxies network systemd browser node proto bench-cluster bench-alerts bench-archive soak
+.PHONY: compiler docs signatures sim etcd proxies network systemd browser node proto bench-cluster bench-alerts bench-archive bench-years soak
 .PHONY: peers bench-peers tidy fuzz aarch64
 .PHONY: help demo test test-all core check format bench clean
 
@@ -309,6 +309,9 @@ soak: $(VENV)/.server ## load, queries, archive and recycling for MINUTES=…, a
 EVENTS ?= 1_000_000_000
 bench-archive: $(VENV)/.server ## a store with EVENTS=… in its archive; needs 32 GiB of disk for a thousand million, below TMPDIR
 	$(BIN)/tallymark bench --archive $(subst _,,$(EVENTS))
+
+bench-years: $(VENV)/.server ## ten years of a small business on the test clock; OPTIONS=--help lists other sizes
+	$(BIN)/python -m tallymark_bench.years.run $(OPTIONS)
 
 bench-alerts: $(VENV)/.server etcd ## how soon alerts of a cluster are there, and how many an instance hands out
 	$(BIN)/tallymark bench --alerts

@@ -22,6 +22,7 @@ from tallymark_bench.scenarios import SCENARIOS
 from tallymark_bench.server_readings import Probe, Reading
 from tallymark_bench.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
 from tallymark_bench.soak_probe import ProbeTimes
+from tallymark_bench.years import run as years
 
 pytestmark = pytest.mark.ci
 
@@ -261,3 +262,13 @@ def test_a_soak_judges_the_tail_of_the_probe() -> None:
         "probe: p99 of a running total, ms",
         "probe: failed calls",
     }
+
+
+@pytest.mark.long
+def test_a_few_months_of_the_business_give_right_bills_and_every_figure() -> None:
+    """The benchmark of years runs to its end."""
+    result = CliRunner().invoke(years.main, ["--accounts", "100", "--months", "4", "--writes", "0.05"])
+    assert result.exit_code == 0, result.output
+    assert all(
+        name in result.output for name in ("memory after a restart", "the next backup", "written a day")
+    )
