@@ -36,6 +36,9 @@ groups:
       - alert: CheckpointOld
         expr: tallymark_store_checkpoint_overdue_seconds > 600
         annotations: {summary: "{{ $labels.instance }} has failed for {{ $value }} s to take a checkpoint that is due"}
+      - alert: FileDamaged
+        expr: max by (instance, partition) (tallymark_partition_damaged_files) > 0
+        annotations: {summary: "{{ $labels.instance }} has a damaged file of partition {{ $labels.partition }}"}
       - alert: ArchiveRefused
         expr: max by (instance, partition) (tallymark_partition_archive_refused) > 0
         annotations: {summary: "{{ $labels.instance }} can't use its archive of partition {{ $labels.partition }}"}

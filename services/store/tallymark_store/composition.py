@@ -30,6 +30,7 @@ from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.erasure_purge import Purger
+from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
@@ -82,6 +83,7 @@ class StoreParts(NamedTuple):
     spilling: Spilling
     checkpointer: Checkpointer
     purger: Purger
+    verifier: FileVerifier
     threshold_watch: ThresholdWatch
     recounts: LedgerRecounts
     levels: ShiftedLevels
@@ -298,6 +300,7 @@ def compose(
         spilling=spilling,
         checkpointer=checkpointer,
         purger=purger,
+        verifier=FileVerifier(store, manifests, archiving, ports.rng, offload),
         threshold_watch=ThresholdWatch(store, reads),
         recounts=recounts,
         levels=levels,
@@ -370,6 +373,7 @@ def running_work(
         parts.checkpointer.run(),
         parts.checkpointer.merger.run(),
         parts.copies.tidy(),
+        parts.verifier.run(),
         ZoneKeeper(ports.coordinator, store.catalog, may_change_clocks, ports.clock.now_ns).run(),
     ]
     if opened.reserve is not None:

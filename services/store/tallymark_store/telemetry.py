@@ -69,6 +69,9 @@ CHECKPOINT_OVERDUE = Family(
 CHECKPOINT_SECONDS = Family(
     "tallymark_store_checkpoint_seconds", "gauge", "Duration of the last checkpoint.", scale=NS
 )
+VERIFIED_BYTES = Family(
+    "tallymark_store_verified_bytes_total", "counter", "Old files verified in the background."
+)
 # A snapshot goes to a copy that lacks records which the log has dropped.
 SNAPSHOTS = Family(
     "tallymark_store_snapshots_total",
@@ -213,6 +216,9 @@ ID_BYTES = Family(
 )
 CELLS = Family("tallymark_partition_cells", "gauge", "Period and day cells.", _PARTITION)
 CELLS_ON_DISK = Family("tallymark_partition_cells_on_disk", "gauge", "Cells only in files.", _PARTITION)
+DAMAGED_FILES = Family(
+    "tallymark_partition_damaged_files", "gauge", "Damaged files that only a backup can replace.", _PARTITION
+)
 CELL_FILES = Family("tallymark_partition_cell_files", "gauge", "Files of cells.", _PARTITION)
 ALERTS = Family("tallymark_partition_alerts", "gauge", "Alert records ever made.", _PARTITION)
 ALERTS_ON_DISK = Family(
@@ -286,6 +292,7 @@ class StoreTelemetry:
         scrape.add(CHECKPOINT_AGE, now_ns - checkpointer.finished_ns)
         scrape.add(CHECKPOINT_OVERDUE, checkpointer.overdue_ns())
         scrape.add(CHECKPOINT_SECONDS, checkpointer.took_ns)
+        scrape.add(VERIFIED_BYTES, parts.verifier.verified_bytes)
         scrape.add(SNAPSHOTS, snapshots.sending.sent, "sent")
         scrape.add(SNAPSHOTS, snapshots.installed, "installed")
         scrape.add(SNAPSHOT_BYTES, snapshots.sending.sent_bytes, "sent")
@@ -351,6 +358,7 @@ def _add_partition(scrape: Scrape, partition: Partition, replica: Replica | None
     scrape.add(CELLS, partition.fold.state.cell_count, label)
     scrape.add(CELLS_ON_DISK, partition.fold.state.spilled_cell_count, label)
     scrape.add(CELL_FILES, len(partition.fold.state.spilled.files), label)
+    scrape.add(DAMAGED_FILES, len(partition.damaged_files), label)
     scrape.add(ALERTS, partition.fold.alerts.count, label)
     scrape.add(ALERTS_ON_DISK, partition.fold.alerts.files.end, label)
     scrape.add(FOLD_BYTES, partition.fold.memory_bytes(), label)

@@ -25,6 +25,7 @@ While the store is serving:
     checkpointer            takes checkpoints when they are due (`schedule`)
     partition_checkpoint    takes the checkpoint of one partition
     snapshot_publisher      publishes an installed snapshot as the replica's newest checkpoint
+    file_verifier           verifies old files in the background
     log_recycler            drops the part of the log that checkpoints and archives cover
     erasure_purge           removes the data of erased accounts from the store's files
     id_spiller              spills event ids (`id_budget`); `id_merger` merges their files, `id_damage` handles damaged files

@@ -14,6 +14,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry, open_ids
 from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells, open_month_file
+from tallymark_store.fold.month_files import MonthFileDamagedError
 from tallymark_store.fold.unit_files import TotalsDamagedError
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
@@ -44,16 +45,24 @@ def check_files(disk: Disk, manifest: checkpoint.Manifest) -> None:
     except checkpoint.CheckpointError as error:
         raise UnsoundError(manifest.state_file, str(error)) from None
     for name in manifest.cell_files:
-        _check_blocks(disk, name, manifest.partition, open_cells)
+        check_blocks(disk, name, manifest.partition, open_cells)
     for name in manifest.alert_files:
-        _check_blocks(disk, name, manifest.partition, open_alerts)
+        check_blocks(disk, name, manifest.partition, open_alerts)
     for name in manifest.month_files:
-        _check_blocks(disk, name, manifest.partition, open_month_file)
+        check_blocks(disk, name, manifest.partition, open_month_file)
     for entry in manifest.id_files:
         check_ids(disk, entry)
 
 
-def _check_blocks(disk: Disk, name: str, number: int, open_one: Callable[[Disk, str, int], Any]) -> None:
+def opener_of(name: str) -> Callable[[Disk, str, int], Any]:
+    """Return the function that opens a listed file of cells, alert records or month records."""
+    if name.startswith((checkpoint.MONTH, checkpoint.TEXTS)):
+        return open_month_file
+    return open_alerts if name.startswith(checkpoint.ALERTS) else open_cells
+
+
+def check_blocks(disk: Disk, name: str, number: int, open_one: Callable[[Disk, str, int], Any]) -> None:
+    """Read a whole file of cells, alert records or month records. Raises as `check_files`."""
     try:
         file = open_one(disk, name, number)
     except checkpoint.CheckpointError as error:
@@ -80,7 +89,10 @@ def damage_in_use(partition: Partition, error: checkpoint.CheckpointError) -> Da
     if not isinstance(error, UnsoundError):
         return None
     fold = partition.fold
-    if error.name in {*fold.state.spilled.names, *fold.alerts.files.names, *fold.month_records.names}:
+    for file in fold.month_records.files:
+        if file.name == error.name:
+            return MonthFileDamagedError(partition.partition, file.name, file.month)
+    if error.name in {*fold.state.spilled.names, *fold.alerts.files.names}:
         return TotalsDamagedError(f"partition {partition.partition}: {error}", partition=partition.partition)
     if error.name not in {file.name for file in partition.judged.dedup.files}:
         partition.needs_log = True

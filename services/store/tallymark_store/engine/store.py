@@ -28,6 +28,7 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.rebuilds import Refolding
 from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store_counters import StoreCounters
+from tallymark_store.fold.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import HISTORIES, RaiseVersion
 from tallymark_store.partition.freeze import HOLDS_MAX, OwnThreads
 from tallymark_store.partition.partition import Partition
@@ -42,6 +43,9 @@ from tallymark_store.wal import DamagedError, Position, Wal
 _log = logging.getLogger(__name__)
 
 CLOCKS_S = 0.02  # how often it is looked whether all members' clocks are known
+FILE_WAY_OUT = (
+    "stop the server, and replace the file with the object in your backup whose name ends in the same way"
+)
 WAY_OUT = (
     "the files on disk were left unchanged. A partition with replicas on other stores recovers from them automatically; if this is "
     "the only replica, restore the whole data directory from a backup. Until then the partition is unavailable"
@@ -222,7 +226,11 @@ class Store:
         """Refuse a partition in which a read has found damage; its copy counts for nothing, also after a restart.
 
         The exception is an only copy with damaged totals: its log has them, and they are counted again (`refolding`).
+        Without that log, a damaged month file fails only the calls that need it.
         """
+        if isinstance(error, MonthFileDamagedError) and not self.can_restore(partition):
+            self.note_damaged_file(partition, error.file_name, error.message)
+            return
         _log.error("%s", error.message)
         if self.partitions.get(partition.partition) is not partition:
             return  # the damaged copy was discarded meanwhile, and the new one has none of its bytes
@@ -237,6 +245,17 @@ class Store:
             self.replicating.call(partition.partition, replica.damaged, error.message)
         self.wal.mark_damaged(partition.partition)
         self.appends.mark()
+
+    def can_restore(self, partition: Partition) -> bool:
+        """Return whether other replicas or a complete log have what a partition's files have."""
+        replica = self.replicas.get(partition.partition)
+        return replica is None or len(replica.membership.members) > 1 or partition.index.log_start == 0
+
+    def note_damaged_file(self, partition: Partition, name: str, message: str) -> None:
+        """Tell the operator of a damaged file that only a backup has. The partition goes on serving."""
+        if name not in partition.damaged_files:
+            partition.damaged_files[name] = f"{message}; {FILE_WAY_OUT}"
+            _log.error("%s", partition.damaged_files[name])
 
     def damage_error(self, number: int, error: WireError) -> WireError:
         """Return the error for requests to a damaged copy: it sends them to another copy, if there is one."""

@@ -56,7 +56,7 @@ class MonthFileDamagedError(TotalsDamagedError):
 
     def __init__(self, partition: int, name: str, month: int) -> None:
         super().__init__(
-            f"partition {partition}: the file {name} is damaged, which has bills and balances of {month_name(month)}",
+            f"partition {partition}: the file {name}, with bills and balances of {month_name(month)}, is damaged",
             partition=partition,
         )
         self.file_name = name

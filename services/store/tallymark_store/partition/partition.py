@@ -84,6 +84,8 @@ class Partition:
         self.hold = TotalsHold(self)
         # The newest checkpoint has rotted, or may have: another one is due, and until then the log is kept.
         self.needs_log = False
+        # By name, what is wrong with the files that only a backup can replace.
+        self.damaged_files: dict[str, str] = {}
 
     @property
     def index(self) -> PartitionIndex:

@@ -1,0 +1,168 @@
+"""Verifies a store's immutable files in the background: month files, files of cells and alert records, and the archive.
+
+Nothing reads an old month for years, and a closed bill can't be computed again. Damage therefore has to be found while another
+replica or a backup still has the file. A pass begins soon after a start, and then once a week. It takes the files in random order,
+so that a store that restarts often still reaches all of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.archive.manifest import ArchiveError
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.incoming_checkpoint import measure
+from tallymark_store.checkpoints.integrity import UnsoundError, check_blocks, damage_in_use, opener_of
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import DamagedError
+
+if TYPE_CHECKING:
+    from tallymark_store.archive.archiver import Archiver
+    from tallymark_store.queries.scan.archived_files import ArchiveFile
+
+_log = logging.getLogger(__name__)
+
+FIRST_PASS_S: Final = 900.0  # after the start
+REST_S: Final = 7 * 86_400.0  # between two passes
+BYTES_A_SECOND: Final = 8 * 1024 * 1024
+_READ_ATTEMPTS: Final = 3  # after which an unreadable file counts as damaged
+
+
+class FileVerifier:
+    """Verifies the files of a store's replicas.
+
+    Args:
+        store: whose replicas.
+        manifests: list the files.
+        archiving: has the archives.
+        rng: orders the files.
+        offload: runs what waits for the disk.
+
+    Attributes:
+        verified_bytes: since the start.
+    """
+
+    def __init__(
+        self, store: Store, manifests: Manifests, archiving: Archiving, rng: random.Random, offload: Offload
+    ) -> None:
+        self.verified_bytes = 0
+        self._store = store
+        self._manifests = manifests
+        self._archiving = archiving
+        self._rng = rng
+        self._offload = offload
+
+    async def run(self) -> None:
+        """Verify for ever."""
+        await asyncio.sleep(FIRST_PASS_S)
+        while True:
+            await self.verify_all()
+            await asyncio.sleep(REST_S)
+
+    async def verify_all(self) -> None:
+        """Verify each file that exists now, at a limited rate."""
+        checks = [check for partition in self._store.partitions.values() for check in self._checks(partition)]
+        self._rng.shuffle(checks)
+        for check in checks:
+            try:
+                size = await check()
+            except Exception as error:  # one file must not end the pass
+                _log.warning(
+                    "a file could not be verified: %r", error, exc_info=not isinstance(error, DiskError)
+                )
+                continue
+            self.verified_bytes += size
+            await asyncio.sleep(size / BYTES_A_SECOND)
+
+    def _checks(self, partition: Partition) -> list[Callable[[], Awaitable[int]]]:
+        checks: list[Callable[[], Awaitable[int]]] = [
+            partial(self._verify_listed, partition.partition, name)
+            for name in self._listed(partition.partition)
+        ]
+        archiver = self._archiving.archiver
+        if archiver is not None and (archive := archiver.archives.settled(partition.partition)) is not None:
+            files = [file for file in archive.manifest.files if not file.at_home]
+            checks += [partial(self._verify_archived, archiver, partition.partition, file) for file in files]
+        return checks
+
+    def _served(self, number: int) -> Partition | None:
+        partition = self._store.partitions.get(number)
+        return partition if partition is not None and partition.error is None else None
+
+    def _listed(self, number: int) -> list[str]:
+        manifest = self._manifests.get(number)
+        return (
+            [] if manifest is None else [*manifest.month_files, *manifest.cell_files, *manifest.alert_files]
+        )
+
+    async def _verify_listed(self, number: int, name: str) -> int:
+        """Verify a file of a checkpoint, unless it is gone by now. Return its size."""
+        partition = self._served(number)
+        if partition is None or name not in self._listed(number):
+            return 0
+        try:
+            size: int = await self._offload(_verify, partial(self._manifests.folder, number), name, number)
+        except UnsoundError as error:
+            # A snapshot replaces files under their names, and a checkpoint removes merged ones.
+            async with self._manifests.lock:
+                is_in_use = self._served(number) is partition and name in self._listed(number)
+                if is_in_use and (damage := damage_in_use(partition, error)) is not None:
+                    if self._store.can_restore(partition):
+                        self._store.refuse(partition, damage)
+                    else:
+                        self._store.note_damaged_file(partition, name, damage.message)
+            return 0
+        return size
+
+    async def _verify_archived(self, archiver: Archiver, number: int, file: ArchiveFile) -> int:
+        """Verify a file of an archive, unless it is gone by now. Return its size."""
+        from tallymark_store.archive.merge import verify
+
+        partition, archive = self._served(number), archiver.archives.settled(number)
+        if partition is None or archive is None or file not in archive.manifest.files:
+            return 0
+        try:
+            await self._offload(lambda: verify(archiver.archives.folder(number), file))
+        except ArchiveError as error:
+            async with archiver.archives.lock:
+                if archiver.archives.settled(number) is not archive or file not in archive.manifest.files:
+                    return 0
+                message = f"partition {number}: {error}"
+                if partition.index.log_start == 0:
+                    archiver.archives.damaged(number, str(error))
+                elif self._store.can_restore(partition):
+                    self._store.refuse(partition, DamagedError(message, partition=number))
+                else:
+                    self._store.note_damaged_file(partition, file.name, message)
+        return file.bytes
+
+
+def _verify(folder: Callable[[], Disk], name: str, number: int) -> int:
+    """Verify a file, and return its size. Raises UnsoundError, DiskError."""
+    disk = folder()
+    # Read without a mapping first: in a mapping, a bad sector would end the process.
+    for attempt in range(_READ_ATTEMPTS):
+        try:
+            size, _ = measure(disk, name)
+        except checkpoint.CheckpointError as error:
+            raise UnsoundError(name, str(error)) from None
+        except DiskError as error:
+            if error.errno != errno.EIO:
+                raise
+            if attempt == _READ_ATTEMPTS - 1:
+                raise UnsoundError(name, f"checkpoint file {name} can't be read: {error}") from None
+        else:
+            break
+    check_blocks(disk, name, number, opener_of(name))
+    return size
