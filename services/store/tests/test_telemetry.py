@@ -45,6 +45,7 @@ def _partition(number, *, log_end=10, high_watermark=8, applied=6, epoch=0, erro
         index=SimpleNamespace(log_start=4),
         log_end=log_end,
         high_watermark=high_watermark,
+        damaged_files={},
         applied=applied,
         epoch=epoch,
         error=error,
@@ -103,6 +104,7 @@ def _figures(
         snapshots=snapshots
         or SimpleNamespace(sending=SimpleNamespace(sent=0, sent_bytes=0), installed=0, received_bytes=0),
         archiver=archiver,
+        verifier=SimpleNamespace(verified_bytes=0),
         lease=SimpleNamespace(lease=int(lease_deadline_ns > 0), deadline_ns=lease_deadline_ns),
     )
     node = SimpleNamespace(parts=None if store is None else parts)
