@@ -40,16 +40,17 @@ static totals restore(const uint8_t *data, figures saved) {
 /* Ask for the days of each cell's account, and for the largest accounts. */
 static uint64_t query(const totals *state) {
     const tm_fold *fold = &state->fold;
-    int64_t cells = fold->counters->cells, overflowed, counts[2];
+    int64_t cells = fold->counters->cells, groups[4];
+    tm_merged merged[2];
     int64_t *found = room(cells, sizeof *found);
     uint64_t digest = tm_digest_state(fold, &state->dimensions, state->schemas.uids);
     for (int64_t row = 0; row < cells; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL || cell->start == INT64_MAX) continue;
-        tm_collect_days(fold, &state->schemas, state->dimensions.combinations, cell->account, cell->metric, cell->start,
-            cell->start + 1, NULL, 0, found, cells, &overflowed, 1, counts);
-        must(counts[0] <= cells);
-        digest = join(digest, (uint64_t)counts[0]);
+        int64_t count = tm_merge_days(fold, &state->schemas, &state->dimensions, cell->account, cell->metric,
+            cell->start, cell->start + 1, NULL, 0, NULL, 0, false, groups, merged, 2);
+        must(count <= 1);
+        digest = join(digest, (uint64_t)count);
         digest = join(digest, (uint64_t)tm_rank_period(fold, cell->metric, cell->start, AGGREGATION_SUM, found, cells));
     }
     for (int64_t metric = 0; metric < METRICS; metric++)

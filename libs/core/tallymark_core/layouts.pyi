@@ -50,6 +50,7 @@ class Metric:
     GRACE_NS: int
     ROLE: int
     MONTHS: int
+    CARRIES_OVER: int
     PERIOD: int
     PERIOD_KIND: int
     PERIOD_FIRST: int
@@ -208,6 +209,8 @@ class Counters:
     ORDERED_SINCE: int
     CHANGES_FROM: int
     CHANGES: int
+    KEEPS_LEVELS: int
+    LEVELS_UNTIL: int
     EARLIEST: int
     WORDS: int
 
@@ -833,7 +836,7 @@ class UnitFileFigures:
     WORDS: int
 
 class Merged:
-    ROW: int
+    COMBINATION: int
     DAY: int
     COUNT: int
     LO: int

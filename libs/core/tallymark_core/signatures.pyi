@@ -605,6 +605,12 @@ class Signatures:
         room: int,
         /,
     ) -> int: ...
+    def add_to_levels(
+        self, fold: Pointer, schemas: Pointer, cells: Pointer, first: int, end: int, /
+    ) -> int: ...
+    def scan_levels(
+        self, fold: Pointer, metric: int, by_combination: bool, keeps_zero: bool, found: Pointer, room: int, /
+    ) -> int: ...
     def running_total(
         self, fold: Address, schemas: Address, metric: int, account: int, time: int, found: Address, /
     ) -> bool: ...
@@ -620,37 +626,23 @@ class Signatures:
         found: Address,
         /,
     ) -> bool: ...
-    def collect_days(
+    def merge_days(
         self,
         fold: Pointer,
         schemas: Pointer,
-        combinations: Pointer,
+        dimensions: Pointer,
         account: int,
         metric: int,
         first: int,
         end: int,
         choices: Pointer,
         choice_count: int,
-        found: Pointer,
-        found_room: int,
-        overflowed: Pointer,
-        overflowed_room: int,
-        counts: Pointer,
-        /,
-    ) -> None: ...
-    def merge_days(
-        self,
-        fold: Pointer,
-        combinations: Pointer,
-        found: Pointer,
-        found_count: int,
-        dimensions: Pointer,
-        dimension_count: int,
+        by: Pointer,
+        by_count: int,
         per_day: bool,
-        are_changes: bool,
         groups: Pointer,
-        group_room: int,
         merged: Pointer,
+        room: int,
         /,
     ) -> int: ...
     def rank_period(
@@ -665,6 +657,18 @@ class Signatures:
         end: int,
         choices: Pointer,
         choice_count: int,
+        found: Pointer,
+        room: int,
+        /,
+    ) -> int: ...
+    def scan_accounts(
+        self,
+        fold: Pointer,
+        schemas: Pointer,
+        firsts: Pointer,
+        start: int,
+        end: int,
+        lowest: int,
         found: Pointer,
         room: int,
         /,

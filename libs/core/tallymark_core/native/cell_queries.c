@@ -1,6 +1,7 @@
 /* Queries over cells: an account's days, days merged by group, and the largest accounts. */
 #include "calendar.h"
 #include "dimensions.h"
+#include "levels.h"
 #include "units.h"
 
 bool tm_running_total(
@@ -22,7 +23,7 @@ static const tm_cell *period_cell(
     int64_t key = cell_key(metric, PERIOD);
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
     if (row >= 0) return &fold->cells[row];
-    if (fold->file_count == 0) return NULL;
+    if (fold->file_count == 0 || start == LEVEL_START) return NULL;
     int64_t file = find_unit(fold->files, 0, fold->file_count, (tm_unit_name){metric << 1 | 1, account, start}, &row);
     *is_damaged |= file == DAMAGED;
     return file < 0 ? NULL : record_of(&fold->files[file], row);
@@ -42,14 +43,25 @@ bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t m
     bool is_damaged = false;
     wide amount = 0;
     int64_t count = 0;
-    for (int64_t at = fold->counters->changes_from; carries_over && at < period.start;) {
-        tm_interval earlier = find_interval(calendar, schemas->bounds, at);
-        const tm_cell *cell = period_cell(fold, metric, account, earlier.start, &is_damaged);
+    int64_t from = fold->counters->changes_from, until = carries_over ? period.start : 0, sign = 1;
+    if (has_levels(fold, &schemas->metrics[metric]) && from < until) { /* all changes, less those from this period on */
+        int64_t key = cell_key(metric, PERIOD);
+        int64_t row = find_cell(fold, cell_hash(account, LEVEL_START, key, fold->seed), account, LEVEL_START, key);
+        tm_cell level = row < 0 ? (tm_cell){0} : fold->cells[row];
+        amount = to_wide((tm_total){level.lo, level.hi});
+        count = level.count;
+        from = period.start;
+        until = level.last_time + 1;
+        sign = -1;
+    }
+    while (from < until) {
+        tm_interval other = find_interval(calendar, schemas->bounds, from);
+        const tm_cell *cell = period_cell(fold, metric, account, other.start, &is_damaged);
         if (cell) {
-            amount += to_wide((tm_total){cell->lo, cell->hi});
-            count += cell->count;
+            amount += sign * to_wide((tm_total){cell->lo, cell->hi});
+            count += sign * cell->count;
         }
-        at = earlier.end;
+        from = other.end;
     }
     const tm_cell *cell = period_cell(fold, metric, account, period.start, &is_damaged), none = {0};
     *found++ = period.start;
@@ -61,35 +73,7 @@ bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t m
     return !is_damaged;
 }
 
-void tm_collect_days(const tm_fold *fold, const tm_schemas *schemas, const tm_combination *combinations,
-    uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_choice *choices, int64_t choice_count,
-    int64_t *found, int64_t found_room, int64_t *overflowed, int64_t overflowed_room, int64_t *counts) {
-    bool has_dimensions = schemas->metrics[metric].dimensions > 0;
-    int64_t key = cell_key(metric, has_dimensions ? HEAD_KEY : NO_COMBINATION);
-    counts[0] = counts[1] = 0;
-    for (int64_t day = first; day < end; day = day_of(schemas, metric, day).end) {
-        uint64_t hash = cell_hash(account, day, key, fold->seed);
-        int64_t row =
-            has_dimensions ? find_head(fold, hash, account, day, metric) : find_cell(fold, hash, account, day, key);
-        if (row >= 0 && (fold->cells[row].aux & CELL_OVERFLOW)) {
-            if (counts[1] < overflowed_room) overflowed[counts[1]] = day;
-            counts[1]++;
-            continue;
-        }
-        for (; row >= 0; row = next_in_day(&fold->cells[row])) {
-            if (!is_selected(&combinations[fold->cells[row].combination], choices, choice_count)) continue;
-            if (counts[0] < found_room) found[counts[0]] = row;
-            counts[0]++;
-        }
-    }
-}
-
 /* ---------------------------------------------------------------- merging */
-
-static void begin_merged(tm_merged *merged, const tm_cell *cell, int64_t row, int64_t day) {
-    *merged = (tm_merged){.row = row, .day = day};
-    memcpy((uint8_t *)merged + offsetof(tm_merged, count), content_of(cell), STATISTICS_BYTES);
-}
 
 static void merge_cell(tm_merged *merged, const tm_cell *cell, bool are_changes, event_order order) {
     merged->lo += cell->lo;
@@ -113,32 +97,87 @@ static bool is_same_group(const tm_combination *a, const tm_combination *b, cons
     return true;
 }
 
-int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, const int64_t *found,
-    int64_t found_count, const int64_t *dimensions, int64_t dimension_count, bool per_day, bool are_changes,
-    int64_t *groups, int64_t group_room, tm_merged *merged) {
-    int64_t count = 0, mask = group_room - 1;
-    for (int64_t i = 0; i < found_count; i++) {
-        const tm_cell *cell = &fold->cells[found[i]];
-        if (cell->count == 0) continue;
-        const tm_combination *combination = &combinations[cell->combination];
-        int64_t day = per_day ? cell->start : 0;
-        uint64_t hash = mix64((uint64_t)day);
-        for (int64_t d = 0; d < dimension_count; d++)
-            hash = mix64(hash ^ (uint64_t)(int64_t)combination->codes[dimensions[d]]) + TM_GOLDEN;
-        int64_t at = (int64_t)(hash & (uint64_t)mask);
-        for (; groups[at] >= 0; at = (at + 1) & mask) {
-            const tm_merged *group = &merged[groups[at]];
-            const tm_combination *other = &combinations[fold->cells[group->row].combination];
-            if (group->day == day && is_same_group(combination, other, dimensions, dimension_count)) break;
-        }
-        if (groups[at] >= 0) {
-            merge_cell(&merged[groups[at]], cell, are_changes, order_of(fold));
-        } else {
-            groups[at] = count;
-            begin_merged(&merged[count++], cell, found[i], day);
-        }
+/* What `tm_merge_days` is asked, and has so far. */
+typedef struct {
+    const tm_dimensions *dimensions;
+    const tm_choice *choices;
+    int64_t choice_count;
+    const int64_t *by;
+    int64_t by_count;
+    bool per_day;
+    bool are_changes;
+    event_order order;
+    int64_t *groups;
+    tm_merged *merged;
+    int64_t room;
+    int64_t count; /* above `room` once a row has found none */
+} merging;
+
+static void add_to_group(merging *m, const tm_cell *cell) {
+    const tm_combination *combination = &m->dimensions->combinations[cell->combination];
+    if (m->count > m->room || cell->count == 0 || !is_selected(combination, m->choices, m->choice_count)) return;
+    int64_t day = m->per_day ? cell->start : 0, mask = 2 * m->room - 1;
+    uint64_t hash = mix64((uint64_t)day);
+    for (int64_t d = 0; d < m->by_count; d++)
+        hash = mix64(hash ^ (uint64_t)(int64_t)combination->codes[m->by[d]]) + TM_GOLDEN;
+    int64_t at = (int64_t)(hash & (uint64_t)mask);
+    for (; m->groups[at] >= 0; at = (at + 1) & mask) {
+        tm_merged *group = &m->merged[m->groups[at]];
+        const tm_combination *other = &m->dimensions->combinations[group->combination];
+        if (group->day != day || !is_same_group(combination, other, m->by, m->by_count)) continue;
+        merge_cell(group, cell, m->are_changes, m->order);
+        return;
     }
-    return count;
+    if (m->count++ == m->room) return;
+    tm_merged *group = &m->merged[m->groups[at] = m->count - 1];
+    *group = (tm_merged){.combination = cell->combination, .day = day};
+    memcpy((uint8_t *)group + offsetof(tm_merged, count), content_of(cell), STATISTICS_BYTES);
+}
+
+/* Return whether a day has overflowed. Such a day gets a row of its own. */
+static bool add_overflow(merging *m, const tm_cell *head) {
+    if (!(head->aux & CELL_OVERFLOW)) return false;
+    if (m->count++ < m->room) m->merged[m->count - 1] = (tm_merged){.combination = -1, .day = head->start};
+    return true;
+}
+
+/* Add a day from the newest file that has it. Return false for damage. */
+static bool add_filed_day(merging *m, const tm_fold *fold, tm_unit_name unit) {
+    int64_t first;
+    int64_t number = find_unit(fold->files, 0, fold->file_count, unit, &first);
+    if (number < 0) return number != DAMAGED;
+    const tm_unit_file *file = &fold->files[number];
+    int64_t length = unit_length(file, first);
+    if (length < 0) return false;
+    if (add_overflow(m, record_of(file, first))) return true;
+    for (int64_t record = first; record < first + length; record++) {
+        if (record_of(file, record)->combination >= m->dimensions->counters->combinations) return false;
+        add_to_group(m, record_of(file, record));
+    }
+    return true;
+}
+
+/* Add a day from memory. Return false if it isn't there. */
+static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
+    int64_t row = find_unit_in_memory(fold, schemas, unit);
+    if (row < 0) return false;
+    if (add_overflow(m, &fold->cells[row])) return true;
+    for (; row >= 0; row = next_in_day(&fold->cells[row])) add_to_group(m, &fold->cells[row]);
+    return true;
+}
+
+int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions, uint64_t account,
+    int64_t metric, int64_t first, int64_t end, const tm_choice *choices, int64_t choice_count, const int64_t *by,
+    int64_t by_count, bool per_day, int64_t *groups, tm_merged *merged, int64_t room) {
+    merging m = {dimensions, choices, choice_count, by, by_count, per_day,
+        is_over_time(schemas->metrics[metric].aggregation), order_of(fold), groups, merged, room, 0};
+    memset(groups, 0xFF, 2 * (size_t)room * sizeof *groups);
+    if (first == LEVEL_START) add_day(&m, fold, schemas, (tm_unit_name){metric << 1, account, LEVEL_START});
+    for (int64_t day = first; day < end && m.count <= room; day = day_of(schemas, metric, day).end) {
+        tm_unit_name unit = {metric << 1, account, day};
+        if (!add_day(&m, fold, schemas, unit) && fold->file_count > 0 && !add_filed_day(&m, fold, unit)) return -1;
+    }
+    return m.count;
 }
 
 /* ---------------------------------------------------------------- all accounts */
@@ -171,6 +210,28 @@ int64_t tm_rank_period(
             }
             heap[at] = row;
         }
+    }
+    return n;
+}
+
+int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const int64_t *firsts, int64_t start,
+    int64_t end, uint64_t lowest, uint64_t *found, int64_t room) {
+    int64_t n = 0;
+    for (int64_t row = 0; row < fold->counters->cells; row++) {
+        const tm_cell *cell = &fold->cells[row];
+        if (cell->combination != PERIOD || cell->key == FREE_CELL || cell->account < lowest) continue;
+        int64_t first = firsts[cell->metric];
+        if (first == TIME_END || cell->start < first || cell->count == 0) continue;
+        /* An event's order time may lie before its event time. Sets don't know either. */
+        bool is_recent = cell->last_time >= start - TIME_FUTURE_NS_MAX ||
+                         schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
+        if (cell->start == LEVEL_START) {
+            if (!is_recent && cell->lo == 0 && cell->hi == 0) continue;
+        } else if (cell->start >= end || (!is_recent && !is_over_time(schemas->metrics[cell->metric].aggregation))) {
+            continue;
+        }
+        if (n < room) found[n] = cell->account;
+        n++;
     }
     return n;
 }

@@ -119,6 +119,20 @@ static inline int64_t new_cell(const tm_fold *fold, uint64_t hash, uint64_t acco
     return row;
 }
 
+/* Put a new cell of a combination into the chain of its day. Without a head (-1), the cell becomes the head. */
+static inline void join_chain(const tm_fold *fold, int64_t head, int64_t row) {
+    tm_cell *cell = &fold->cells[row];
+    if (head < 0) {
+        int64_t key = cell_key(cell->metric, HEAD_KEY);
+        index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
+        cell->aux = CELL_HEAD | 1;
+    } else {
+        cell->next = fold->cells[head].next;
+        fold->cells[head].next = (uint32_t)(row + 1);
+        fold->cells[head].aux++;
+    }
+}
+
 /* Free a cell's row. The caller has removed its index entries. */
 static inline void free_cell_row(const tm_fold *fold, int64_t row) {
     fold->cells[row] = (tm_cell){.account = (uint64_t)fold->counters->free_cell, .key = FREE_CELL};

@@ -32,7 +32,7 @@ void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int6
     for (int64_t i = 0; i < count; i++) {
         const tm_cell *cell = &fold->cells[rows[i]];
         ends[i] = -1;
-        if (cell->key == FREE_CELL) continue;
+        if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
         if (schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE) continue;
         ends[i] = interval_of(schemas, cell).end;
         touched[i] = cell->last_offset;
@@ -104,7 +104,7 @@ int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t
     const int32_t *set_sizes, int64_t size_count, int64_t *set_units, int64_t *counts) {
     for (int64_t row = first; row < end; row++) {
         const tm_cell *cell = &fold->cells[row];
-        if (cell->key == FREE_CELL) continue;
+        if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
         bool is_set = schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
         measured unit = measure_unit(fold, cell, row, is_set, set_sizes, size_count);
         if (unit.length == 0 || unit.length > unit_records_max) continue;

@@ -10,6 +10,7 @@
 #include "calendar.h"
 #include "defects.h"
 #include "dimensions.h"
+#include "levels.h"
 #include "units.h"
 
 enum { BLOCK = 64, REINDEX_AHEAD = 16 /* rows whose index entries are prefetched */ };
@@ -200,14 +201,7 @@ static int64_t day_cell(const pass *p, int64_t i, const planned *event) {
     int64_t key = cell_key(event->metric, (uint32_t)combination);
     uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
     int64_t row = new_cell(fold, hash, event->account, event->day_start, key);
-    if (head < 0) {
-        index_row(&fold->cell_index, head_hash(p, event), row);
-        fold->cells[row].aux = CELL_HEAD | 1;
-    } else {
-        fold->cells[row].next = fold->cells[head].next;
-        fold->cells[head].next = (uint32_t)(row + 1);
-        fold->cells[head].aux++;
-    }
+    join_chain(fold, head, row);
     return row;
 }
 
@@ -318,6 +312,19 @@ static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value,
     return added;
 }
 
+/* Add a change to its level cells. `day` is its day cell; NULL: its combination has none. */
+static void update_levels(const tm_fold *fold, const planned *event, const tm_cell *day, int64_t value) {
+    tm_cell change = {.account = event->account, .key = cell_key(event->metric, PERIOD)};
+    add_change(&change, value, event->time, 0, order_of(fold));
+    add_to_level(fold, &change, false);
+    if (!day) {
+        mark_level_overflow(fold, event->account, event->metric);
+    } else if (counts_for_level(day)) {
+        change.key = day->key;
+        add_to_level(fold, &change, false);
+    }
+}
+
 static inline void update_cells(const pass *p, int64_t i, const planned *event) {
     const tm_fold *fold = p->fold;
     tm_cell *cell = &fold->cells[event->period_row];
@@ -344,6 +351,7 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         add_change(cell, value, event->time, offset, p->order);
         if (day) add_change(day, value, event->time, offset, p->order);
         if (month) add_change(month, value, event->time, offset, p->order);
+        if (has_levels(fold, &p->schemas->metrics[event->metric])) update_levels(fold, event, day, value);
         fold->counters->changes_from = min_i64(fold->counters->changes_from, event->time);
         fold->counters->changes++;
         return; /* its thresholds are a matter of time: see reached_totals.c */
@@ -384,6 +392,8 @@ static int64_t fold_payload(const pass *p, int64_t first) {
             } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE && is_full(&p->fold->member_index)) {
                 return first + j;
             }
+            if (is_over_time(event->aggregation) && is_full(&p->fold->cell_index))
+                return first + j; /* for its levels */
             update_cells(p, first + j, event);
         }
     }
@@ -463,6 +473,7 @@ int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL) continue;
         index_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
+        if (cell->start == LEVEL_START) note_level(fold, cell);
         if (cell->combination == PERIOD || cell->combination == NO_COMBINATION || !(cell->aux & CELL_HEAD)) continue;
         int64_t key = cell_key(cell->metric, HEAD_KEY); /* the head of a chain with combinations has two entries */
         index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);

@@ -1,7 +1,9 @@
 /* Cells and entries of sets that a leader has counted again, without the events that corrections have taken out.
  *
- * A recount has no event that the fold lacks. So it changes cells and entries, and makes none. A cell may be left without events.
+ * A recount has no event that the fold lacks. So it changes cells and entries, and makes none but level cells. A cell may be
+ * left without events.
  */
+#include "levels.h"
 #include "units.h"
 
 /* Return a cell in memory; NULL where there is none, as for a combination that its day had no room for. */
@@ -21,7 +23,13 @@ int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count, con
         if (may_be_away && !bring_unit(fold, dimensions, name_of(counted), is_set)) break;
         tm_cell *cell = cell_named(fold, counted->account, counted->start, counted->key);
         fold->counters->changes += is_over_time(schemas->metrics[counted->metric].aggregation);
-        if (cell) memcpy(content_of(cell), content_of(counted), STATISTICS_BYTES);
+        if (!cell) continue;
+        if (has_levels(fold, &schemas->metrics[cell->metric]) && counts_for_level(cell)) {
+            if (is_full(&fold->cell_index)) break;
+            add_to_level(fold, cell, true);
+            add_to_level(fold, counted, false);
+        }
+        memcpy(content_of(cell), content_of(counted), STATISTICS_BYTES);
     }
     return first;
 }

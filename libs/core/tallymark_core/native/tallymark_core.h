@@ -224,7 +224,8 @@ typedef struct {
     int64_t thresholds;
     int64_t grace_ns; /* -1: a period is never sealed */
     int64_t role;
-    int64_t months; /* what the own months of accounts mean for the metric: a MONTHS_ value */
+    int64_t months;       /* what the own months of accounts mean for the metric: a MONTHS_ value */
+    int64_t carries_over; /* whether it is an amount over time that doesn't end with each period */
     tm_calendar period;
     tm_calendar day;
 } tm_metric;
@@ -540,6 +541,8 @@ typedef struct {
     int64_t ordered_since; /* see event_order.h */
     int64_t changes_from;  /* no change of a metric over time is timed earlier; TIME_END: there is none */
     int64_t changes;       /* grows whenever cells of such a metric change; of this process only */
+    int64_t keeps_levels;  /* whether the log's rules have level cells */
+    int64_t levels_until;  /* all changes in level cells are timed earlier; 0: there is no such cell */
     int64_t earliest;      /* no event was timed earlier since Python has set this; of this process only */
 } tm_counters;
 
@@ -1421,12 +1424,26 @@ TM_LONG void tm_seal_last_block(tm_unit_block *blocks, int64_t first_block, cons
 TM_LONG int64_t tm_merge_units(const tm_unit_file *files, int64_t file_count, int64_t *cursors, int64_t *lengths,
     int64_t *checked, tm_cell *out, int64_t room);
 
+/* ---------------------------------------------------------------- the sums of all changes of an amount: levels.c */
+
+/* The start of a **level cell**, which has all changes of an account's amount that carries over. It is laid out as a period cell.
+ * A metric with dimensions also has a chain of such cells, as a day has; its flag OVERFLOW means that some day has overflowed.
+ * No change was ever timed after `last_time`, and `last_offset` is 0. Level cells never leave memory. */
+#define LEVEL_START INT64_MAX
+
+/* Add the cells [first, end) to their level cells. Return the row to go on with, once the index has grown. */
+TM_LONG int64_t tm_add_to_levels(
+    const tm_fold *fold, const tm_schemas *schemas, const tm_cell *cells, int64_t first, int64_t end);
+/* Find all accounts' level cells of a metric. Return their number, even if there is no room for all; -1: a chain has overflowed. */
+TM_LONG int64_t tm_scan_levels(
+    const tm_fold *fold, int64_t metric, bool by_combination, bool keeps_zero, int64_t *found, int64_t room);
+
 /* ---------------------------------------------------------------- queries over cells: cell_queries.c, state_digest.c */
 
-/* Statistics merged from the cells of a group, and the row of one of them. */
+/* Statistics merged from the cells of a group. */
 typedef struct {
-    int64_t row;
-    int64_t day; /* if days are kept apart */
+    int64_t combination; /* of one of these cells; -1: the day has overflowed, and there are no statistics */
+    int64_t day;         /* if days are kept apart, or the day has overflowed */
     int64_t count;
     uint64_t lo;
     int64_t hi;
@@ -1453,16 +1470,12 @@ TM_DIRECT int64_t tm_period_cell(const tm_fold *fold, int64_t metric, uint64_t a
  * may lie in files; return false if one of these is damaged. */
 TM_DIRECT bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
     int64_t time, bool carries_over, int64_t *found);
-/* Find an account's day cells in the days that begin in [first, end). Days that overflowed are listed instead of their cells.
- * `counts` gets the number of cells and of such days, even if there is no room for all. */
-TM_LONG void tm_collect_days(const tm_fold *fold, const tm_schemas *schemas, const tm_combination *combinations,
+/* Merge an account's day cells of the days that begin in [first, end), from memory and files, by the dimensions `by` and,
+ * if asked to, by day. With `first` LEVEL_START, merge its chain of level cells. `room` is a power of two, and `groups` is scratch
+ * for twice as many numbers. Return the number of rows; more than `room` if there is no room for all, -1 for damage. */
+TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
     uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_choice *choices, int64_t choice_count,
-    int64_t *found, int64_t found_room, int64_t *overflowed, int64_t overflowed_room, int64_t *counts);
-/* Merge cells by the given dimensions, and by day if asked to. Return the number of groups. `groups` is an index of a power
- * of two, at least twice as many as there are cells, and -1 everywhere. */
-TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, const int64_t *found,
-    int64_t found_count, const int64_t *dimensions, int64_t dimension_count, bool per_day, bool are_changes,
-    int64_t *groups, int64_t group_room, tm_merged *merged);
+    const int64_t *by, int64_t by_count, bool per_day, int64_t *groups, tm_merged *merged, int64_t room);
 /* Find the cells of one period with the largest numbers, as many as `heap` has room for. Return how many. */
 TM_LONG int64_t tm_rank_period(
     const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t room);
@@ -1470,6 +1483,11 @@ TM_LONG int64_t tm_rank_period(
  * The head of an overflowed day is also listed as -1 - row. */
 TM_LONG int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric, int64_t first,
     int64_t end, const tm_choice *choices, int64_t choice_count, int64_t *found, int64_t room);
+/* Find the accounts whose cells may have an event or an amount other than 0 in [start, end). `firsts` has by metric the
+ * start of the period that has `start`, or TIME_END to leave the metric out. Only accounts from `lowest` on are found, and an
+ * account may be found several times. Return the number, even if there is no room for all. */
+TM_LONG int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const int64_t *firsts, int64_t start,
+    int64_t end, uint64_t lowest, uint64_t *found, int64_t room);
 /* Find all accounts' period cells of the billing periods that begin in [first, end). Return their number, as above. */
 TM_LONG int64_t tm_scan_periods(
     const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t room);

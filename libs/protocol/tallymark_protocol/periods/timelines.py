@@ -86,6 +86,7 @@ class Timeline:
         cuts: further instants at which pieces begin: the bounds of all spans that `totals` gets.
         months: of the account, whose billing periods these are.
         by_period: whether each billing period begins a piece, even where amounts go on.
+        is_first_long: whether the first piece reaches as far as the totals allow, across earlier periods and cuts.
 
     Attributes:
         pieces: their bounds, without gaps, from the first instant whose changes matter.
@@ -103,20 +104,24 @@ class Timeline:
         cuts: Sequence[int] = (),
         months: AccountMonths = NO_BILLINGS,
         by_period: bool = False,
+        is_first_long: bool = False,
     ) -> None:
         self._buckets, self._now_ns = buckets, now_ns
         first_ns, end_ns = (min(max(bound, 0), TIME_END_NS) for bound in (buckets[0][0], buckets[-1][1]))
         first_ns = min(first_ns, TIME_END_NS - 1)
         period_at = partial(months.period_at, schema, zone)
         origin_ns = max(period_at(first_ns).start_ns, 0) if schema.ends_with_period else 0
-        periods = []
-        if schema.ends_with_period or by_period:
-            periods = _period_bounds(period_at, max(origin_ns, times[0]), min(end_ns, times[1]))
         runs = unit_runs(schema.time_unit, zone, max(first_ns, times[0]), min(end_ns, now_ns + 1))
         self._divisor = math.lcm(*(length for _, length in runs))
         # A change at this very instant is part of the amount.
-        bounds = {now_ns + 1, *cuts, *periods, *(start for start, _ in runs[1:]), *itertools.chain(*buckets)}
-        inner = sorted(bound for bound in bounds if origin_ns < bound < end_ns)
+        bounds = {now_ns + 1, *cuts, *(start for start, _ in runs[1:]), *itertools.chain(*buckets)}
+        cut_ns = origin_ns + 1  # no earlier instant begins a piece but the first
+        if is_first_long:
+            cut_ns = min((bound for bound in bounds if bound >= max(first_ns, 1)), default=cut_ns)
+        periods = []
+        if schema.ends_with_period or by_period:
+            periods = _period_bounds(period_at, max(cut_ns - 1, times[0]), min(end_ns, times[1]))
+        inner = sorted(bound for bound in {*bounds, *periods} if cut_ns <= bound < end_ns)
         self.pieces = list(itertools.pairwise([origin_ns, *inner, max(end_ns, origin_ns)]))
         ends = frozenset(periods if schema.ends_with_period else ())
         starts, run_starts = [start for start, _ in buckets], [start for start, _ in runs]
@@ -134,6 +139,11 @@ class Timeline:
                 )
             )
         self.first_counted = next((at for at, piece in enumerate(self._pieces) if piece.bucket >= 0), 0)
+
+    @property
+    def counts_first(self) -> bool:
+        """Whether the first piece lies in a bucket. Otherwise only the sum of its changes matters."""
+        return self._pieces[0].bucket >= 0
 
     def piece_of(self, time_ns: int) -> int:
         """Return the number of the piece that has an instant; -1 where changes of that time don't matter."""

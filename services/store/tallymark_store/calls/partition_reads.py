@@ -6,7 +6,7 @@ A long read runs in steps and yields to the event loop between them. Steps that 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, TypeVar
 
@@ -38,6 +38,7 @@ from tallymark_store.corrections.unsealed import unsealed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
+from tallymark_store.fold.active_accounts import Accounts, active_accounts
 from tallymark_store.fold.parts import counting
 from tallymark_store.partition.named_records import with_names
 from tallymark_store.partition.partition import Partition
@@ -248,6 +249,15 @@ class PartitionReads:
             partition, lambda lacking: reads.begin_all_accounts(call, lacking, now_ns), None
         )
         return found.rows
+
+    async def active_accounts(
+        self, partition: Partition, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
+    ) -> Accounts:
+        """Return the accounts above `after` that may have an event or an amount of some metrics in a range; ascending."""
+        if not slots:
+            return np.zeros(0, np.uint64)
+        async with self._store.folding.held(partition, fold_s=None) as run:
+            return await run(partial(active_accounts, partition.fold, slots, start_ns, end_ns, after))
 
     async def _rows_of(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
         """Return one account's rows with usage, for a question about all accounts."""

@@ -43,6 +43,7 @@ LATE_NS: Final = DAY_S * SECOND_NS  # for so long after its end a period is stil
 _DUE_NS_MAX: Final = (
     DAY_S * SECOND_NS
 )  # a look holds for so long at most, which bounds the calendar that it needs
+_MONTH_NS_MAX: Final = 35 * DAY_S * SECOND_NS
 _ACCOUNTS_A_TURN: Final = 16
 _TOTALS_MAX: Final = 4_096  # in one record
 
@@ -72,7 +73,6 @@ class _Known(msgspec.Struct):
     next_ns: int = 0
     own: dict[tuple[int, int], int] = {}  # as `written`, by account and the start of its own month
     own_next_ns: int = TIME_END_NS  # before which no own month ends or reaches a threshold, by the last check
-    apart: set[int] = set()  # the accounts whose thresholds go by their own months
 
 
 class ThresholdWatch:
@@ -161,19 +161,20 @@ class ThresholdWatch:
     ) -> None:
         """Write the totals that have reached thresholds in the own months of accounts, each read by itself. Raises TallymarkError."""
         self._store.appends.leading(partition.partition)
-        now_ns, epoch, apart = self._reads.now_ns(partition), partition.epoch, set()
+        now_ns, epoch = self._reads.now_ns(partition), partition.epoch
         known.own_next_ns = TIME_END_NS
-        for number, account in enumerate(dict.fromkeys(partition.fold.billings.rows["account"].tolist()), 1):
-            months = partition.fold.billings.months_of(account)
-            if months.cell_month(min(now_ns, period[1] - 1)) is not None:
-                apart.add(account)
-            is_watched = now_ns < period[1] and account not in partition.fold.amounts_end
-            for month in {months.cell_month(time_ns) for time_ns in (now_ns - LATE_NS, now_ns) if is_watched}:
-                if month is not None:
-                    await self._check_own_month(partition, epoch, record, account, month, known)
+        if now_ns >= period[1]:
+            return
+        slot, since_ns = partition.fold.schemas.slot_of_uid(record.uid), now_ns - LATE_NS - _MONTH_NS_MAX
+        accounts = await self._reads.active_accounts(partition, [slot], since_ns, now_ns + 1)
+        for number, account in enumerate(accounts.tolist(), 1):
+            if account not in partition.fold.amounts_end:
+                months = partition.fold.billings.months_of(account)
+                for month in {months.cell_month(time_ns) for time_ns in (now_ns - LATE_NS, now_ns)}:
+                    if month is not None:
+                        await self._check_own_month(partition, epoch, record, account, month, known)
             if not number % _ACCOUNTS_A_TURN:
                 await asyncio.sleep(0)
-        known.apart = apart
 
     async def _check_own_month(
         self,
@@ -220,11 +221,17 @@ class ThresholdWatch:
     ) -> AllAccountsRead[Due]:
         schema, now_ns = record.schema, self._reads.now_ns(partition)
         runs = unit_runs(schema.time_unit, record.zone, now_ns, now_ns + _DUE_NS_MAX)
+        months_of, erased = partition.fold.billings.snapshot(), partition.fold.amounts_end
+        has_own, last_ns = partition.fold.billings.count and is_monthly(schema), min(now_ns, period[1] - 1)
+
+        def is_apart(account: int) -> bool:
+            return account in erased or (bool(has_own) and months_of(account).cell_month(last_ns) is not None)
+
         answer = partial(
             due_totals,
             thresholds=schema.thresholds,
             written=known.written,
-            erased={*partition.fold.amounts_end, *known.apart},
+            is_apart=is_apart if has_own or erased else None,
             unit_ns=None if schema.time_unit is None else min(length for _, length in runs),
             now_ns=now_ns,
         )

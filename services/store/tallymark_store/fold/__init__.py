@@ -13,6 +13,7 @@ Functions that read or move the totals of a `Fold`:
 
     account_totals, rankings       one account's totals; the accounts with the largest totals
     day_cells, cell_stats          the day cells of all accounts; decoding a cell's statistics
+    level_cells, active_accounts   the sums of all changes of amounts; the accounts with usage in a range
     snapshots, digests             copies for checkpoints; digests for comparing replicas
     erased, erased_values          the erased accounts; removing their text from the dimensions
     cold_units, spilled_copies     spilling cold totals to files; reading spilled totals

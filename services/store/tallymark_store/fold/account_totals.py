@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -13,16 +14,15 @@ from tallymark_core.library import core
 from tallymark_protocol.messages import GroupValue, Stats
 from tallymark_protocol.periods.timelines import Changes
 from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cell_stats import aggregation, cell_stats, group_table, moment_of, stats_of
-from tallymark_store.fold.cells import fired_thresholds, signed
-from tallymark_store.fold.day_cells import NO_SELECTION, scan_days
+from tallymark_store.fold.cell_stats import aggregation, moment_of, stats_of
+from tallymark_store.fold.cells import fired_thresholds
+from tallymark_store.fold.day_cells import NO_SELECTION
 from tallymark_store.fold.fold import Fold
-from tallymark_store.fold.spilled_copies import copies_of
-from tallymark_store.fold.state_arrays import StateArrays
 
 Ints = npt.NDArray[np.int64]
 
 _WORD: Final = 2**64 - 1
+_GROUPS_FIRST: Final = 64  # for which a merge has room at first; a power of two
 
 
 class DayRow(NamedTuple):
@@ -59,8 +59,7 @@ def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Sta
     if has_cell:
         fired = words[-1] and fired_thresholds(words[-1])
         return stats_of(aggregation(fold.schemas, slot), words[:-1], fired), start, end
-    copy = copies_of(fold, 2 * slot + 1, signed(account), np.array([start]), 16, is_whole=False)
-    return (None if copy is None else cell_stats(fold.schemas, slot, copy.cells[0])), start, end
+    return period_cell_stats(fold, account, slot, start) if fold.state.spilled.files else None, start, end
 
 
 def month_stats(fold: Fold, account: int, slot: int, start_ns: int) -> Stats | None:
@@ -124,77 +123,44 @@ def day_rows(
     """Merge the day cells of the days that begin in [day_start_from, day_start_to).
 
     Both bounds are starts of days of the metric's zone. `selection` comes from `Dimensions.selection`, `group_by` has positions
-    of dimensions in the order of the rows' groups. COUNT_UNIQUE has no day cells.
+    of dimensions in the order of the rows' groups. COUNT_UNIQUE has no day cells. With `LEVEL_START` for both
+    bounds, the level cells are merged.
     """
     counted = aggregation(fold.schemas, slot)
     assert not counted.counts_distinct, "sets have no day cells"
-    combos = fold.dimensions.arrays.combos
-    wanted = NO_SELECTION if selection is None else selection
-    room, days = 256, 64
-    while True:
-        found = np.empty(room, dtype=np.int64)
-        overflowed = np.empty(days, dtype=np.int64)
-        counts = np.empty(2, dtype=np.int64)
-        core.collect_days(
-            fold.state.arrays.native, fold.schemas.arrays.native, combos, account, slot, day_start_from, day_start_to,
-            wanted, len(wanted), found, room, overflowed, days, counts,
-        )  # fmt: skip
-        n, n_overflowed = counts.tolist()
-        if n <= room and n_overflowed <= days:
-            break
-        room, days = max(n, room), max(n_overflowed, days)
-    state = fold.state.arrays
-    bad_days = overflowed[:n_overflowed].tolist()
-    if fold.state.spilled.files:
-        state, found, bad_days = _with_spilled_days(
-            fold, signed(account), slot, day_start_from, day_start_to, wanted, found[:n], bad_days
-        )
-        n = len(found)
-    if n == 0:
-        return DayRows([], bad_days)
-    dimensions = np.array(group_by or [], dtype=np.int64)
-    merged = np.empty((n, Merged.WORDS), dtype=np.int64)
-    groups = group_table(n)
-    count = core.merge_days(
-        state.native,
-        combos,
-        found,
-        n,
-        dimensions,
-        len(dimensions),
-        per_day,
-        counted.is_over_time,
-        groups,
-        len(groups),
-        merged,
-    )
-    rows = []
-    for row in merged[:count].tolist():
-        combo = int(state.cells[row[Merged.ROW], Cell.KEY]) >> 32
-        group = fold.dimensions.group(combo, group_by) if group_by else []
-        rows.append(DayRow(group, stats_of(counted, row[Merged.COUNT :]), row[Merged.DAY]))
-    return DayRows(rows, bad_days)
+    found = DayRows([], [])
+    for combo, day, *words in merged_days(
+        fold, account, slot, (day_start_from, day_start_to), selection, group_by or [], per_day=per_day
+    ).tolist():
+        if combo < 0:
+            found.overflowed.append(day)
+        else:
+            group = fold.dimensions.group(combo, group_by) if group_by else []
+            found.rows.append(DayRow(group, stats_of(counted, words), day))
+    return found
 
 
-def _with_spilled_days(
+def merged_days(
     fold: Fold,
     account: int,
     slot: int,
-    first: int,
-    end: int,
-    selection: Ints,
-    found: Ints,
-    overflowed: list[int],
-) -> tuple[StateArrays, Ints, list[int]]:
-    """Return in one array the cells that `collect_days` found in memory and the same days' cells from files."""
-    copy = copies_of(fold, 2 * slot, account, fold.schemas.day_starts(slot, first, end), 128)
-    if copy is None:
-        return fold.state.arrays, found, overflowed
-    rows = scan_days(fold, copy, slot, first, end, selection)
-    bad = sorted({int(copy.cells[-1 - row, Cell.START]) for row in rows if row < 0})
-    cells = copy.cells[rows[rows >= 0]]
-    if bad:
-        cells = cells[~np.isin(cells[:, Cell.START], bad)]
-    cells = np.concatenate([fold.state.arrays.cells[found], cells])
-    cells = cells[np.argsort(cells[:, Cell.START], kind="stable")]
-    return fold.state.arrays.replace(cells=cells), np.arange(len(cells)), sorted([*overflowed, *bad])
+    starts: tuple[int, int],
+    selection: Ints | None,
+    group_by: Sequence[int],
+    *,
+    per_day: bool = False,
+) -> Ints:
+    """Return what `day_rows` is made of, as rows of `layouts.Merged`. Raises DamagedError."""
+    wanted, dimensions = NO_SELECTION if selection is None else selection, np.array(group_by, np.int64)
+    room = _GROUPS_FIRST
+    while True:
+        groups, merged = np.empty(2 * room, np.int64), np.empty((room, Merged.WORDS), np.int64)
+        count = core.merge_days(
+            fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native, account, slot,
+            *starts, wanted, len(wanted), dimensions, len(dimensions), per_day, groups, merged, room,
+        )  # fmt: skip
+        if count < 0:
+            raise fold.state.spilled.damaged(-1)
+        if count <= room:
+            return merged[:count]
+        room *= 8

@@ -56,8 +56,3 @@ def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> St
 def moment_of(lo: int, mid: int, hi: int) -> int:
     """Join the three signed words of the core's `tm_moment_sum`."""
     return hi << 128 | (mid & _WORD) << 64 | lo & _WORD
-
-
-def group_table(cells: int) -> Ints:
-    """Return an empty hash table in which the core groups so many cells."""
-    return np.full(1 << max(2 * cells - 1, 1).bit_length(), -1, dtype=np.int64)

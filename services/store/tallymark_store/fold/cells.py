@@ -28,6 +28,8 @@ A cell remains, with a count of 0, when corrections remove all of its events.
 A metric over time stores its **moment** in words 6 to 8: the 192-bit sum of value times event time. Word 9 is an event time. A
 period cell of such a metric may hold only threshold state and no events.
 
+A **level cell** has the start `LEVEL_START`: see `level_cells`.
+
 COUNT ignores the value: its cells use only words 0 to 3, 9, 10 and 11.
 
 Spilling a cell to a file (see `units`) **frees** its row: word 2 is FREE, word 0 is one plus the next freed row (0 at the end of

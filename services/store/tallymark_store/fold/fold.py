@@ -35,6 +35,7 @@ from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
 from tallymark_store.fold.erased import NOBODY, Erased
 from tallymark_store.fold.late_events import load_slots, mark_batch, mark_switch
+from tallymark_store.fold.level_cells import keep_levels
 from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.reached_totals import ReachedTotals
@@ -111,6 +112,7 @@ class Fold:
         self._loads = load_slots(self.schemas)
         self._with_levels = self.bills.levels.slots(self.schemas)
         self.rules = content.rules
+        keep_levels(self, self.rules)
         # The combinations of a payload's property sets: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
 
@@ -169,6 +171,7 @@ class Fold:
                 if one.settlement is None:
                     mark = Mark(max(one.change.start_ns, 0), TIME_END_NS, is_sealed=True)
                     self.bills.marks.mark(one.change.account_id, mark, offset)
+        keep_levels(self, self.rules)
         if isinstance(change, BeginHistory):
             self.alerts.positions.begin(change.name, change.began_ns, self.alerts.count)
         self.applied = offset + 1
@@ -374,7 +377,8 @@ class Fold:
         `per_event` is the largest number of thresholds of a metric in the payloads, `widest` that of dimensions,
         `sets` the largest number of property sets in a payload, and `property_bytes` the bytes that all sets can add.
         """
-        self.state.make_room(2 * n if self.billings.count else n, per_event)  # own months have cells, too
+        # Own months and levels have cells, too.
+        self.state.make_room(n * (1 + bool(self.billings.count) + self.schemas.carries_over), per_event)
         if widest:
             self.dimensions.ensure(
                 n, widest * n, min(property_bytes, widest * n * limits.PROPERTY_VALUE_BYTES_MAX)

@@ -26,6 +26,7 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
   a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids, corrections and reverted loads
   change the counts that have their events (`ledger.cap_corrections`). Subscriptions have facts and terms (ADR 47).
+  Amounts over time have level cells (`fold.level_cells`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
@@ -66,6 +67,7 @@ LATE_AMENDMENTS: Final = 11
 BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
 EXACT_CAPS: Final = 13  # the first version by which caps of different shapes never share a count
 TERMS: Final = 13  # the first version by which an allowance belongs to a paid term
+LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all changes of an amount
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 

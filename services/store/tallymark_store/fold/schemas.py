@@ -178,6 +178,7 @@ class SchemaTable:
     def __init__(self) -> None:
         self.count = 0  # slots
         self.changes = 0  # how often `put` was called
+        self.carries_over = False  # whether some metric does
         self.has_grace = False  # whether any metric seals its periods
         self.may_alert = False  # whether an event of some metric may make an alert record
         self._alerts_each: dict[int, int] = {}  # by slot, the most alert records that one event makes
@@ -265,7 +266,9 @@ class SchemaTable:
         row[Metric.GRACE_NS] = -1 if schema.grace_seconds is None else schema.grace_seconds * 10**9
         row[Metric.ROLE] = _role_of(schema.code)
         row[Metric.MONTHS] = _months_of(schema)
+        row[Metric.CARRIES_OVER] = schema.carries_over
         row[Metric.PERIOD_KIND :] = calendar
+        self.carries_over |= schema.carries_over
         self.count += 1
         self.has_grace = self.has_grace or schema.grace_seconds is not None
         self._slot_of_uid[record.uid] = slot
@@ -585,11 +588,3 @@ class SchemaTable:
     def day_of(self, slot: int, time_ns: int) -> tuple[int, int]:
         """Return the day [start, end) that contains an instant, by the boundaries of cells."""
         return day_bounds(self.arrays, slot, time_ns)
-
-    def day_starts(self, slot: int, first: int, end: int) -> Ints:
-        """Return the starts of a slot's days, by the boundaries of cells, from the start `first` up to `end`."""
-        columns = self.arrays.slots[slot, Metric.DAY_KIND : Metric.DAY_STEP + 1]
-        if columns[0] != K_TABLE:
-            return first + DAY_NS * np.arange(-((first - end) // DAY_NS))
-        starts = self._boundaries(columns)[:-1]
-        return starts[starts.searchsorted(first) : starts.searchsorted(end)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Protocol
 
 import numpy as np
 
@@ -10,7 +11,9 @@ from tallymark_core.layouts import Cell, Counters, Member
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_store.fold import units
-from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.dimensions import Dimensions
+from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.state import FoldState
 from tallymark_store.fold.state_arrays import Ints, StateArrays
 from tallymark_store.fold.unit_files import UNIT_RECORDS_MAX
 
@@ -18,8 +21,16 @@ _COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # records of files that a scan copies at
 _HIGHEST = 2**63 - 1
 
 
+class FoldCells(Protocol):
+    """The parts of a `Fold` that make up its cells."""
+
+    state: FoldState
+    schemas: SchemaTable
+    dimensions: Dimensions
+
+
 def spilled_copies(
-    fold: Fold, kind: int = -1, first: int = -_HIGHEST - 1, end: int = _HIGHEST
+    fold: FoldCells, kind: int = -1, first: int = -_HIGHEST - 1, end: int = _HIGHEST
 ) -> Iterator[StateArrays]:
     """Yield copies of the units of a kind that only files have and that start in [first, end), in pieces.
 
@@ -49,7 +60,7 @@ def spilled_copies(
                 yield copy
 
 
-def _first_unit(fold: Fold, number: int, record: int, end: int) -> int:
+def _first_unit(fold: FoldCells, number: int, record: int, end: int) -> int:
     """Return the first record from `record` on that begins a unit."""
     if record == 0:
         return 0
@@ -60,7 +71,7 @@ def _first_unit(fold: Fold, number: int, record: int, end: int) -> int:
 
 
 def copies_of(
-    fold: Fold, kind: int, account: int, starts: Ints, cells: int, *, is_whole: bool = True
+    fold: FoldCells, kind: int, account: int, starts: Ints, cells: int, *, is_whole: bool = True
 ) -> StateArrays | None:
     """Return copies of an account's units of a kind that only files have, or None.
 
@@ -88,7 +99,7 @@ def copies_of(
     return copy if copy.counters[Counters.CELLS] else None
 
 
-def _copy_state(fold: Fold, cells: int) -> StateArrays:
+def _copy_state(fold: FoldCells, cells: int) -> StateArrays:
     """Return a state without an index, with room for the copies of so many records, for scans."""
     rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(

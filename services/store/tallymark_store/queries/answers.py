@@ -51,6 +51,7 @@ from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.alert_records import AlertChoice
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.corrections import wanted_out
+from tallymark_store.fold.level_cells import LEVEL_START
 from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
@@ -86,11 +87,9 @@ Answer = TypeVar("Answer")
 
 def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
     """Begin a read of all accounts, and take from the cells what they have. `begin` gets the days whose cells are incomplete."""
-    read = begin(NO_DAYS)
-    lacking = read.look()
-    if len(lacking):
-        read = begin(lacking)
-        read.look()
+    read, lacking = begin(NO_DAYS), NO_DAYS
+    while len(more := read.look()):
+        read = begin(lacking := np.union1d(lacking, more))
     return read
 
 
@@ -206,7 +205,8 @@ class Reads:
         lacking: IntArray = NO_DAYS,
     ) -> AllAccountsRead[Answer]:
         """Prepare to read the changes of all accounts of a metric over time, of which a function makes an answer."""
-        timeline, members = members_of(self._questions, self._fold, request, now_ns)
+        uses_levels, lacking = LEVEL_START not in lacking, lacking[lacking != LEVEL_START]
+        timeline, members = members_of(self._questions, self._fold, request, now_ns, uses_levels=uses_levels)
         reads = [
             AccountsRead(
                 self._fold,
@@ -218,10 +218,7 @@ class Reads:
             )
             for member in members
         ]
-        ends = self._fold.amounts_end
-        return HeldAccountsRead(
-            reads, len(timeline.pieces), lambda: answer(AllChanges(request, timeline, members, reads, ends))
-        )
+        return HeldAccountsRead(self._fold, request, timeline, members, reads, answer)
 
     def _days_of(self, slot: int, days: IntArray) -> IntArray:
         """Return those of some days that begin when a slot's days do: a part may follow other clock changes than its metric."""

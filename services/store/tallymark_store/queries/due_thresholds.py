@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -35,7 +35,7 @@ def due_totals(
     changes: AllChanges,
     thresholds: Sequence[AlertThreshold],
     written: Mapping[int, int],
-    erased: Collection[int],
+    is_apart: Callable[[int], bool] | None,
     *,
     unit_ns: int | None,
     now_ns: int,
@@ -46,14 +46,12 @@ def due_totals(
         changes: of one billing period.
         thresholds: of the metric.
         written: by account the total that the log has already.
-        erased: accounts that get no alerts.
+        is_apart: says which accounts get no alerts in this period; None: all accounts get them.
         unit_ns: the shortest length of the metric's unit of time in the period; None: totals are averages.
         now_ns: up to which the totals count.
     """
     totals, lowest = {}, next_value(thresholds, 0)
-    erased_accounts, written_accounts = (
-        np.fromiter(some, np.uint64, len(some)) for some in (erased, written)
-    )
+    written_accounts = np.fromiter(written, np.uint64, len(written))
     # A change that is timed ahead has an effect when its time has come.
     next_ns = now_ns if changes.last_ns > now_ns else TIME_END_NS
     for found in changes.by_account():
@@ -62,7 +60,9 @@ def due_totals(
         )
         if not divisor:  # the period begins at this instant
             return Due({}, now_ns)
-        is_watched = ~np.isin(found.accounts, erased_accounts)
+        is_watched = np.ones(len(found.accounts), np.bool_)
+        if is_apart is not None:
+            is_watched[:] = [not is_apart(account) for account in found.accounts.tolist()]
         accounts, amounts, dividends = (
             found.accounts[is_watched],
             found.amounts[is_watched],

@@ -21,9 +21,15 @@ from tallymark_protocol.arithmetic.quotients import Held
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals
 from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, Total, plus
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold import Fold
+from tallymark_store.fold.dimensions import C_CODES
+from tallymark_store.fold.level_cells import LEVEL_START, all_levels
+from tallymark_store.fold.units import combos_of
 from tallymark_store.queries.account_rows import IntArray, is_behind, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
 from tallymark_store.queries.held_amounts import GroupTotals, Member, stats_of_total
+from tallymark_store.queries.questions import Question
+from tallymark_store.queries.row_sums import rows_of_cells
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 Answer = TypeVar("Answer")
@@ -31,6 +37,8 @@ Objects = npt.NDArray[np.object_]
 
 _ROWS_AT_ONCE: Final = 8_192  # numpy keeps Python's lock while it works on integers of any size
 _MEMBER: Final = ScanRow.UNIQUES  # the column that says whose changes a row has
+# The fields of `Changes` in a row: each one's first column, and its number of words.
+_SUMS: Final = (ScanRow.COUNT, 1), (ScanRow.LO, 2), (ScanRow.MOMENT, 3)
 
 
 class AccountsTotals(NamedTuple):
@@ -54,6 +62,13 @@ class AccountsTotals(NamedTuple):
         return Total(self.events[place], self.sums[place], held)
 
 
+class Levels(NamedTuple):
+    """The level cells of all accounts, as the rows of a scan."""
+
+    rows: IntArray
+    groups: Sequence[GroupKey]  # by their numbers in `rows`
+
+
 class AllChanges:
     """The changes of all accounts, by piece and group.
 
@@ -62,6 +77,7 @@ class AllChanges:
         timeline: of the request.
         members: the metric's own changes, then those of its parts.
         reads: one for each member; all their steps are done.
+        levels: one for each member, if the members are read backward.
         amounts_end: as the fold has it.
 
     Attributes:
@@ -74,21 +90,30 @@ class AllChanges:
         timeline: Timeline,
         members: Sequence[Member],
         reads: Sequence[AccountsRead],
+        levels: Sequence[Levels],
         amounts_end: Mapping[int, int],
     ) -> None:
         self._timeline, self._members, self._amounts_end = timeline, members, amounts_end
         groups: dict[GroupKey, int] = {}
-        tables = []
-        for number, read in enumerate(reads):
-            rows = without(request, read.rows)
+
+        def wanted(rows: IntArray, member: int, group_of: Callable[[int], GroupKey]) -> IntArray:
+            rows = without(request, rows)
             rows = rows[rows[:, ScanRow.COUNT] > 0]
             if request.after is not None:
                 rows = rows[is_behind(request, rows)]
             known, places = np.unique(rows[:, ScanRow.GROUP], return_inverse=True)
-            own = [groups.setdefault(read.group(group), len(groups)) for group in known.tolist()]
+            own = [groups.setdefault(group_of(group), len(groups)) for group in known.tolist()]
             rows[:, ScanRow.GROUP] = np.array(own, np.int64)[places.reshape(-1)]
-            rows[:, _MEMBER] = number
-            tables.append(rows)
+            rows[:, _MEMBER] = member
+            return rows
+
+        tables = [wanted(read.rows, number, read.group) for number, read in enumerate(reads)]
+        for number, level in enumerate(levels):
+            # The first piece has all changes but those that were read.
+            rows = tables[number]
+            first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _opposites(rows)])
+            first[:, [ScanRow.BUCKET, ScanRow.LAST_TIME]] = 0
+            tables[number] = np.concatenate([first, rows[rows[:, ScanRow.BUCKET] < len(timeline.pieces)]])
         self.groups = list(groups)
         self._rows: IntArray = np.concatenate(tables)
         self._rows[self._rows[:, ScanRow.BUCKET] < timeline.first_counted, ScanRow.BUCKET] = 0
@@ -171,19 +196,81 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
     """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
 
     Args:
-        reads: of the members.
-        pieces: the number of the timeline's pieces.
+        fold: the totals.
+        request: the question.
+        timeline: of the request.
+        members: the metric's own changes, then those of its parts.
+        reads: one for each member.
         answer: makes the answer.
     """
 
-    def __init__(self, reads: Sequence[AccountsRead], pieces: int, answer: Callable[[], Answer]) -> None:
-        self._reads = reads
-        scans = [scan for read in reads for scan in read.scans]
-        super().__init__(scans, answer, lambda: pieces + sum(read.size for read in reads))
+    def __init__(
+        self,
+        fold: Fold,
+        request: StoreTotals,
+        timeline: Timeline,
+        members: Sequence[Member],
+        reads: Sequence[AccountsRead],
+        answer: Callable[[AllChanges], Answer],
+    ) -> None:
+        self._fold, self._timeline, self._members, self._reads = fold, timeline, members, reads
+        self._levels: list[Levels] = []
+        ends = fold.amounts_end
+        super().__init__(
+            [scan for read in reads for scan in read.scans],
+            lambda: answer(AllChanges(request, timeline, members, reads, self._levels, ends)),
+            lambda: (
+                len(timeline.pieces)
+                + sum(read.size for read in reads)
+                + sum(len(one.rows) for one in self._levels)
+            ),
+        )
 
     def look(self) -> IntArray:
-        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again."""
+        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again.
+
+        `LEVEL_START` among these days stands for level cells.
+        """
+        for member in self._members:
+            if member.is_backward:
+                levels = _levels_of(self._fold, member.question, keeps_zero=self._timeline.counts_first)
+                if levels is None:
+                    return np.array([LEVEL_START], np.int64)
+                self._levels.append(levels)
         return np.unique(np.concatenate([read.look() for read in self._reads]))
+
+
+def _levels_of(fold: Fold, question: Question, *, keeps_zero: bool) -> Levels | None:
+    """Return the level cells that a question selects; None where they are incomplete."""
+    by_combination, dimensions = bool(question.filters or question.group_by), fold.dimensions
+    cells = all_levels(fold, question.slot, by_combination=by_combination, keeps_zero=keeps_zero)
+    if cells is None:
+        return None
+    if question.filters:
+        cells = cells[dimensions.mask(question.selection)[combos_of(cells)]]
+    rows = rows_of_cells(cells, np.zeros(len(cells), np.int64))
+    if not question.group_by:
+        return Levels(rows, [()])
+    columns = [C_CODES + dimension for dimension in question.group_by]
+    codes, places = np.unique(
+        dimensions.arrays.combos[combos_of(cells)][:, columns], axis=0, return_inverse=True
+    )
+    rows[:, ScanRow.GROUP] = places.reshape(-1)
+    return Levels(
+        rows,
+        [tuple((one.kind, one.value) for one in map(dimensions.group_value, row)) for row in codes.tolist()],
+    )
+
+
+def _opposites(rows: IntArray) -> IntArray:
+    """Return rows that take away the changes of the given ones."""
+    found = rows.copy()
+    for first, words in _SUMS:
+        carry = np.ones(len(rows), np.bool_)
+        for column in range(first, first + words):
+            found[:, column] = ~rows[:, column] + carry
+            carry &= rows[:, column] == 0
+    return found
 
 
 def rows_for(request: StoreTotals, changes: AllChanges) -> list[Row]:
@@ -243,8 +330,7 @@ def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Ob
     order = np.lexsort(keys.T[::-1])
     rows, keys = rows[order], keys[order]
     firsts = np.flatnonzero(_are_firsts(keys))
-    columns = (ScanRow.COUNT, 1), (ScanRow.LO, 2), (ScanRow.MOMENT, 3)
-    events, sums, moments = (_wide_sums(rows[:, first : first + words], firsts) for first, words in columns)
+    events, sums, moments = (_wide_sums(rows[:, first : first + words], firsts) for first, words in _SUMS)
     return keys[firsts], (events, sums, moments)
 
 

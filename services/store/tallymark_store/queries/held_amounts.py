@@ -1,13 +1,17 @@
 """Computes the totals of a metric over time for one account.
 
 The changes in each piece of a `Timeline` are read like the sums of any other buckets: from cells, and from raw events for partial
-days. Without filters and groups, all earlier time is read from period cells. A part's amounts count only within the part's spans,
+days. The first piece, which has all earlier time, is not read: it is the level cell less the other pieces and all later time. Only
+without level cells is earlier time added up.
+
+A part's amounts count only within the part's spans,
 regardless of when their changes are timed. A reverted load therefore leaves no amount behind in a later period.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -19,32 +23,56 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.quotients import Held
 from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.definitions.metrics import Part
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals, TotalsResult
 from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
 from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, Period
-from tallymark_protocol.periods.timelines import ALWAYS, NO_TOTAL, Changes, Timeline, Total, plus, unit_runs
+from tallymark_protocol.periods.timelines import (
+    ALWAYS,
+    NO_CHANGES,
+    NO_TOTAL,
+    Changes,
+    Timeline,
+    Total,
+    plus,
+    unit_runs,
+)
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import month_stats, period_stats, running_amount
+from tallymark_store.fold.account_totals import (
+    day_rows,
+    month_stats,
+    period_cell_stats,
+    period_stats,
+    running_amount,
+)
 from tallymark_store.fold.cell_stats import ChangeStats
+from tallymark_store.fold.level_cells import LEVEL_START, has_levels, levels_until_ns
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.questions import Question, Questions, check_buckets, filters_of_part
 from tallymark_store.queries.row_order import in_order
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.stepped_reads import SteppedRead
+from tallymark_store.wal import DamagedError
 
 _YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # no billing period that ends is longer
 _STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # pieces times groups, of one answer
 
 
+class _IncompleteLevelsError(Exception):
+    """A day had too many combinations, so the level cells by combination lack some changes."""
+
+
 class Member(NamedTuple):
     """The metric's own changes, or those of a part."""
 
-    question: Question  # for the pieces of the timeline
+    # For the pieces of the timeline. With `is_backward`, the first one is empty, and the time after the last one follows.
+    question: Question
     spans: Sequence[int]  # in which the amounts count
     part: Part | None
+    is_backward: bool  # whether the first piece follows from the level cells
 
     @property
     def sign(self) -> int:
@@ -53,9 +81,12 @@ class Member(NamedTuple):
 
 
 def members_of(
-    questions: Questions, fold: Fold, request: StoreTotals, now_ns: int
+    questions: Questions, fold: Fold, request: StoreTotals, now_ns: int, *, uses_levels: bool
 ) -> tuple[Timeline, list[Member]]:
-    """Return the timeline of a request, and the questions for its pieces. Raises as `Questions.make` does."""
+    """Return the timeline of a request, and the questions for its pieces. Raises as `Questions.make` does.
+
+    Without `uses_levels`, earlier time is added up even where there are level cells.
+    """
     slot = questions.slot(request.metric_code)
     check_buckets(request.buckets)
     months = NO_BILLINGS if request.account_id is None else fold.billings.months_of(request.account_id)
@@ -76,6 +107,15 @@ def members_of(
     ]
     bounds = [one for one in (questions.bounds(own) for own, _ in members) if one[0] < one[1]] or [(0, 0)]
     first_ns = max(min(low for low, _ in bounds), fold.changes_from_ns)
+    is_backward = (
+        uses_levels
+        and all(has_levels(fold, own) for own, _ in members)
+        and not 0 < request.buckets[0][0] <= fold.changes_from_ns
+    )
+    # Day cells are as many as the cells of daily periods, and are read in one look.
+    by_period = (
+        not request.filters and not request.group_by and record.schema.period_type is not PeriodType.DAY
+    )
     timeline = Timeline(
         record.schema,
         record.zone,
@@ -84,17 +124,41 @@ def members_of(
         times=(first_ns, max(high for _, high in bounds)),
         cuts=[bound for own in spans for bound in own],
         months=months,
-        # Day cells are as many as the cells of daily periods, and are read in one look.
-        by_period=not request.filters
-        and not request.group_by
-        and record.schema.period_type is not PeriodType.DAY,
+        by_period=by_period,
+        is_first_long=is_backward,
     )
     found = []
     for (own, part), own_spans in zip(members, spans, strict=True):
         filters = request.filters if part is None else filters_of_part(fold.schemas, own, request.filters)
-        question = questions.make(msgspec.structs.replace(request, filters=filters), own, timeline.pieces)
-        found.append(Member(question, own_spans, part))
+        pieces = timeline.pieces
+        if is_backward:
+            later = _later_pieces(fold, own, request.account_id, pieces[-1][1], by_period=by_period)
+            pieces = [(pieces[0][1], pieces[0][1]), *pieces[1:], *later]
+        question = questions.make(msgspec.structs.replace(request, filters=filters), own, pieces)
+        found.append(Member(question, own_spans, part, is_backward))
     return timeline, found
+
+
+def _later_pieces(
+    fold: Fold, slot: int, account: int | None, start_ns: int, *, by_period: bool
+) -> list[tuple[int, int]]:
+    """Return ranges that have all changes from an instant on, cut so that the fewest cells have them."""
+    schemas, until_ns, months = fold.schemas, levels_until_ns(fold), NO_BILLINGS
+    if account is not None:
+        level = period_cell_stats(fold, account, slot, LEVEL_START)
+        until_ns = 0 if level is None or level.last_event_at is None else level.last_event_at + 1
+        months = fold.billings.months_of(account)
+    if until_ns <= start_ns:
+        return []
+    record = schemas.record(slot)
+    if not by_period or record.schema.period_type is PeriodType.LIFETIME:
+        return [(start_ns, schemas.day_of(slot, until_ns - 1)[1])]
+    own_at = functools.partial(months.period_at, record.schema, record.zone)
+    is_own = bool(months.billings) and own_at(start_ns).start_ns == start_ns
+    bounds = [start_ns]
+    while bounds[-1] < until_ns:
+        bounds.append(own_at(bounds[-1]).end_ns if is_own else schemas.period_of(slot, bounds[-1])[1])
+    return list(itertools.pairwise(bounds))
 
 
 class GroupTotals(dict[tuple[int, GroupKey], Total]):
@@ -150,8 +214,20 @@ class HeldAmounts:
 
     def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
         """Take from cells what they have of the answer, and prepare the scans for the rest. Raises as `Reads.plan_totals`."""
+        try:
+            return self._plan(request, account, now_ns, uses_levels=True)
+        except DamagedError:
+            raise
+        except (_IncompleteLevelsError, InvalidRequestError, UnavailableError):
+            # A later month may need raw events that are gone, and that no earlier month needs.
+            return self._plan(request, account, now_ns, uses_levels=False)
+
+    def _plan(
+        self, request: StoreTotals, account: int, now_ns: int, *, uses_levels: bool
+    ) -> SteppedRead[TotalsResult]:
         fold = self._fold
-        timeline, members = members_of(self._questions, fold, request, now_ns)
+        timeline, members = members_of(self._questions, fold, request, now_ns, uses_levels=uses_levels)
+        levels = [self._levels(member.question, account) if member.is_backward else {} for member in members]
         sums = [self._accounts.plan_slot(member.question, account) for member in members]
         uid, as_of = members[0].question.metric.uid, fold.applied
         ends_ns = fold.amounts_end.get(account, TIME_END_NS)
@@ -159,8 +235,10 @@ class HeldAmounts:
 
         def answer() -> TotalsResult:
             whole, rows, names = GroupTotals(), [], set()
-            for member, own in zip(members, sums, strict=True):
+            for member, own, level in zip(members, sums, levels, strict=True):
                 changes, part, alone = _by_group(own.rows()), member.part, GroupTotals()
+                if member.is_backward:
+                    changes = _with_first_piece(timeline, changes, level)
                 alone.add(timeline, changes, member.spans, ends_ns, 1)
                 if part is not None and alone:  # a customer is told nothing of loads with the usage of others
                     names.add(part.name)
@@ -187,6 +265,20 @@ class HeldAmounts:
         return SteppedRead(
             scans, answer, lambda: len(timeline.pieces) * max(sum(one.size for one in sums), 1)
         )
+
+    def _levels(self, question: Question, account: int) -> dict[GroupKey, Changes]:
+        """Return the sums of all changes that a question selects, by group. Raises _IncompleteLevelsError."""
+        fold, slot = self._fold, question.slot
+        if not question.filters and not question.group_by:
+            rows = [Row(period_cell_stats(fold, account, slot, LEVEL_START) or Stats())]
+        else:
+            found = day_rows(
+                fold, account, slot, LEVEL_START, LEVEL_START, question.selection, question.group_by
+            )
+            if found.overflowed:
+                raise _IncompleteLevelsError
+            rows = [Row(row.stats, 0, row.group) for row in found.rows]
+        return {group: by_piece[0] for group, by_piece in _by_group(rows).items()}
 
     def _alert_flags(self, request: StoreTotals, account: int, slot: int) -> dict[int, int]:
         """Return by bucket the thresholds that were reached, for the buckets that are billing periods."""
@@ -254,6 +346,23 @@ def _by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
         if isinstance(row.stats, ChangeStats):  # else there is no change
             changes = Changes(row.stats.count, int128.from_bytes(row.stats.sum), row.stats.moment)
             found[tuple((value.kind, value.value) for value in row.group)][row.bucket] = changes
+    return found
+
+
+def _with_first_piece(
+    timeline: Timeline, changes: Mapping[GroupKey, Mapping[int, Changes]], levels: Mapping[GroupKey, Changes]
+) -> dict[GroupKey, dict[int, Changes]]:
+    """Return the changes by piece of the timeline, given those of a backward question, and the level cells."""
+    found = {}
+    for group in {**levels, **changes}:
+        first, by_piece = levels.get(group, NO_CHANGES), changes.get(group, {})
+        for one in by_piece.values():
+            first = Changes(first.events - one.events, first.sum - one.sum, first.moment - one.moment)
+        own = {piece: one for piece, one in by_piece.items() if piece < len(timeline.pieces)}
+        if first.sum or (first.events and timeline.counts_first):
+            own[0] = first
+        if own:
+            found[group] = own
     return found
 
 

@@ -27,6 +27,7 @@ from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.cell_stats import moment_of
 from tallymark_store.fold.corrections import NO_OFFSETS, are_among
 from tallymark_store.fold.erased import Erased
+from tallymark_store.fold.level_cells import LEVEL_START
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.schemas import K_FIXED, K_LIFETIME, SchemaTable
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -351,7 +352,9 @@ def period_cell_count(fold: Fold) -> int:
 
 def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
     found: npt.NDArray[np.bool_] = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
-    return found & (cells[:, Cell.START] > OWN_MONTH // 2)  # only a whole log says what own months have
+    # Only a whole log says what own months and level cells have.
+    found &= (cells[:, Cell.START] > OWN_MONTH // 2) & (cells[:, Cell.START] != LEVEL_START)
+    return found
 
 
 def all_cells(fold: Fold) -> Iterator[Ints]:

@@ -26,8 +26,8 @@ from tallymark_protocol.periods.bill_periods import (
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, PeriodKind
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_store.calls.bills.cell_lines import LineCells, line_cells
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that a question for all accounts may span
@@ -52,8 +52,7 @@ class Slot(NamedTuple):
     start_ns: int
     end_ns: int
     is_sealed: bool
-    # The cells that have the total: each with its slot, its start, and whether it is subtracted. None: the total takes a query.
-    cells: list[tuple[int, int, bool]] | None = None
+    cells: LineCells | None = None  # None: the line takes a query
     has_edges: bool = False  # whether a query reads raw events: it cuts a day of the metric, or counts a set
 
 
@@ -311,7 +310,9 @@ class Layouts:
         if subject.source.is_feature:
             return Slot(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
         is_sealed = period.end_ns <= months.open_since(subject.record.schema, subject.zone, self._sealing_ns)
-        cells, has_edges = self._cells(months, subject, period), self._has_edges(months, subject, period)
+        cells, has_edges = None, self._has_edges(months, subject, period)
+        if subject.number >= 0:
+            cells = line_cells(self._fold, subject.number, months, period, self._now_ns)
         return Slot(subject, period.start_ns, period.end_ns, is_sealed, cells, has_edges)
 
     def _has_edges(self, months: AccountMonths, subject: Subject, period: Period) -> bool:
@@ -325,30 +326,6 @@ class Layouts:
             self._fold.schemas.day_of(subject.number, one)[0] != one
             for one in (period.end_ns, period.start_ns)
         )
-
-    def _cells(
-        self, months: AccountMonths, subject: Subject, period: Period
-    ) -> list[tuple[int, int, bool]] | None:
-        schemas, (start_ns, end_ns) = self._fold.schemas, (period.start_ns, period.end_ns)
-        if subject.number < 0:
-            return []
-        if subject.record.schema.aggregation.is_over_time or not 0 <= start_ns < end_ns:
-            return None
-        slots = [(subject.number, False)]
-        for slot, part in schemas.parts_for(subject.number, months):
-            spans = [
-                one
-                for one in zip(part.spans[::2], part.spans[1::2], strict=True)
-                if one[0] < end_ns and start_ns < one[1]
-            ]
-            if spans and not spans[0][0] <= start_ns < end_ns <= spans[0][1]:
-                return None
-            slots += [(slot, part.subtracts)] if spans else []
-        if schemas.counts_months(subject.number) and months.has_whole_cell(start_ns, end_ns):
-            return [(slot, start_ns + OWN_MONTH, subtracts) for slot, subtracts in slots]
-        if all(schemas.period_of(slot, start_ns) == (start_ns, end_ns) for slot, _ in slots):
-            return [(slot, start_ns, subtracts) for slot, subtracts in slots]
-        return None
 
 
 def _too_long() -> InvalidRequestError:

@@ -90,7 +90,7 @@ class BillsPage:
         self._subjects = subjects
         self._layouts = layouts
         self._adjustments = adjustments
-        self._usage = UsageLines(reads, partition, read)
+        self._usage = UsageLines(reads, partition, read, subjects)
         self._joined = frozenset(read.joined)
         self._sources = {subject.source.uid: subject.source for subject in subjects}
         self._stored_sources: dict[int, LineSource] = {}

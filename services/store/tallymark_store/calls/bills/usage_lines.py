@@ -1,4 +1,4 @@
-"""Computes the current usage lines of accounts: from single cells where possible, from all-accounts listings, or by one query each."""
+"""Computes the current usage lines of accounts: from their cells where possible, from all-accounts listings, or by one query each."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import BillsRead, Row, Stats, StoreTotals, TotalsResult, UsageLine, View
-from tallymark_protocol.totals.bill_lines import GROUPS_MAX, keys_for, total_of_groups
-from tallymark_store.calls.bills.layouts import Slot
+from tallymark_protocol.messages import BillsRead, Row, StoreTotals, TotalsResult, UsageLine, View
+from tallymark_protocol.totals.bill_lines import GROUPS_MAX, has_usage, keys_for, total_of_groups
+from tallymark_store.calls.bills.layouts import Slot, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.fold.account_totals import period_cell_stats
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.answers import Reads
-from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # after which a page takes no further account
@@ -31,48 +29,62 @@ _PREPARE_S: Final = 1.0  # after which no further account is prepared
 class UsageLines:
     """Reads usage lines for one call. Methods raise as `PartitionReads.compute` does."""
 
-    def __init__(self, reads: PartitionReads, partition: Partition, read: BillsRead) -> None:
+    def __init__(
+        self, reads: PartitionReads, partition: Partition, read: BillsRead, subjects: Sequence[Subject]
+    ) -> None:
         self._reads = reads
         self._partition = partition
         self._fold = partition.fold
         self._read = read
         rules = self._fold.rules
         self._ordered = None if rules.ordered_from == NEVER else (rules.ordered_from, rules.ordered_since)
+        self._metrics = [one.number for one in subjects if one.number >= 0 and not one.source.is_feature]
+        group_by = None if read.view else read.asked.group_by
+        self._keys_of = {one.source.uid: keys_for(one.source, group_by) for one in subjects}
+        self._active: dict[tuple[int, int], list[int]] = {}  # by range; one more than the page may have
         # By the id of a slot that was listed: the lines of accounts; None for an account that has to be read by itself.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
         # The queries of `prepare`, by account, the id of the slot, and whether they have groups.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
 
     def _keys(self, slot: Slot) -> list[str]:
-        return keys_for(slot.subject.source, None if self._read.view else self._read.asked.group_by)
+        return self._keys_of[slot.subject.source.uid]
 
     # ------------------------------------------------------------ all accounts
 
+    async def active_accounts(self, start_ns: int, end_ns: int) -> tuple[list[int], bool]:
+        """Return the page's accounts that may have an event or a level within a range, and whether further ones may follow."""
+        after, limit = self._read.after, self._read.asked.limit
+        found = next(
+            (own for (low, high), own in self._active.items() if low <= start_ns and end_ns <= high), None
+        )
+        if found is None:
+            accounts = await self._reads.active_accounts(
+                self._partition, self._metrics, start_ns, end_ns, after
+            )
+            found = self._active[start_ns, end_ns] = accounts[: limit + 1].tolist()
+        return found[:limit], len(found) > limit
+
     async def list_accounts(self, slot: Slot) -> tuple[list[int], bool]:
-        """Read a line of the page's accounts without a billing day. Return these accounts, and whether further ones may follow."""
+        """Return the page's accounts without a billing day that may have a line, and whether further ones may follow.
+
+        A line that needs raw events is read for all of them at once.
+        """
         keys, bounds = self._keys(slot), (slot.start_ns, slot.end_ns)
-        lines = self._listed[id(slot)] = {}
         if slot.subject.number < 0 or slot.start_ns >= slot.end_ns:
             return [], False
+        if slot.cells is not None and slot.cells.has(keys):
+            return await self.active_accounts(*bounds)
+        lines = self._listed[id(slot)] = {}
         try:
             is_set = slot.subject.record.schema.aggregation.counts_distinct
             rows, has_more = await self._list(slot, bounds, keys)
             for account, own in rows.items():
                 lines[account] = None if keys and is_set else self._line(slot, own, keys)
         except InvalidRequestError:  # some account lacks raw events
-            has_more = await self._list_candidates(slot, lines)
+            accounts, has_more = await self.active_accounts(*bounds)
+            lines |= dict.fromkeys(accounts)
         return list(lines), has_more
-
-    async def _list_candidates(self, slot: Slot, lines: dict[int, UsageLine | None]) -> bool:
-        """Find the accounts with events in the metric's periods around a line, which need no raw event."""
-        found: set[int] = set()
-        last, time_ns = limits.ACCOUNT_ID_MAX, max(slot.start_ns, 0)
-        while time_ns < slot.end_ns:
-            bounds = self._fold.schemas.billing_period_of(slot.subject.number, time_ns)
-            rows, has_more = await self._list(slot, bounds, [])
-            found, last, time_ns = found | rows.keys(), min(last, max(rows)) if has_more else last, bounds[1]
-        lines |= dict.fromkeys(sorted(account for account in found if account <= last))
-        return last < limits.ACCOUNT_ID_MAX
 
     async def _list(
         self, slot: Slot, bounds: tuple[int, int], keys: list[str]
@@ -93,7 +105,7 @@ class UsageLines:
             if not rows:
                 return found, False
             for row in rows:
-                found[row.account_id].append(row)
+                found[row.account_id].append(Row(row.stats, 0, row.group))
             after, count = rows[-1].account_id, count + len(rows)
         return found, True
 
@@ -139,34 +151,32 @@ class UsageLines:
     def at_once(self, slots: Sequence[Slot], account: int) -> list[UsageLine | Slot]:
         """Return an account's lines with usage. A slot stands for a line that `queried` has to read."""
         found: list[UsageLine | Slot] = []
-        fold, listed = self._fold, self._listed
         for slot in slots:
-            if listed and (lines := listed.get(id(slot))) is not None:
-                if account in lines:
-                    found.append(lines[account] or slot)
-            elif slot.cells is None:
-                found.append(slot)
-            elif (
-                stats := self._stats(slot, account)
-                if len(slot.cells) != 1
-                else period_cell_stats(fold, account, *slot.cells[0][:2])
-            ) and (stats.count or any(stats.sum)):
-                needs_groups = slot.subject.source.keys and self._keys(slot)
-                found.append(
-                    slot
-                    if needs_groups
-                    else UsageLine(slot.subject.source.uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed)
-                )
+            if slot.subject.number < 0:
+                continue
+            if self._listed and (lines := self._listed.get(id(slot))) is not None:
+                line = lines[account] or slot if account in lines else None
+            else:
+                line = self._from_cells(slot, account)
+            if line is not None:
+                found.append(line)
         return found
 
-    def _stats(self, slot: Slot, account: int) -> Stats:
-        total = CountedTotals(self._fold.rules)
-        for number, start_ns, subtracts in sorted(slot.cells or (), key=lambda cell: cell[2]):
-            if (
-                stats := period_cell_stats(self._fold, account, number, start_ns)
-            ) is not None and stats.count:
-                total.take(stats, subtracts=subtracts)
-        return total.stats()
+    def _from_cells(self, slot: Slot, account: int) -> UsageLine | Slot | None:
+        """Return a line of `at_once`; None where it has no usage."""
+        if slot.cells is None:
+            return slot
+        source = slot.subject.source
+        keys, stats = self._keys_of[source.uid], slot.cells.total(self._fold, account)
+        if stats is not None:
+            if not stats.has_usage and not any(stats.sum):
+                return None
+            if not keys:
+                return UsageLine(source.uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed)
+        rows = slot.cells.groups(self._fold, account, [source.keys.index(key) for key in keys])
+        if rows is None or len(rows) > limits.QUERY_ROWS_MAX:
+            return slot
+        return line if rows and has_usage(line := self._line(slot, rows, keys)) else None
 
     async def queried(self, slot: Slot, account: int) -> UsageLine:
         """Return a line, which may be empty. It has no groups where these need raw events that are gone."""
@@ -206,7 +216,7 @@ class UsageLines:
         uid = slot.subject.source.uid
         if not keys:
             return UsageLine(uid, slot.start_ns, slot.end_ns, rows[0].stats, slot.is_sealed)
-        groups = [Row(row.stats, 0, row.group) for row in rows if row.stats.has_usage or any(row.stats.sum)]
+        groups = [row for row in rows if row.stats.count or row.stats.held or any(row.stats.sum)]
         is_kept = self._read.view is View.SHOWN or len(groups) <= GROUPS_MAX
         stats = total_of_groups(groups, self._ordered)
         return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, groups if is_kept else None)

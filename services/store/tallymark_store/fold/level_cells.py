@@ -1,0 +1,64 @@
+"""Level cells: the sums of all changes of each account's amount, so that a level needs no cell of an earlier period (ADR 31).
+
+A metric over time that carries over has them from rules 13 on. They are laid out as a period cell and, for a metric with
+dimensions, as the chain of a day, with the start `LEVEL_START`. The core keeps them equal to the sums of the metric's other cells,
+and never spills them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from tallymark_core.layouts import Counters
+from tallymark_core.library import core
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.rules import LEVEL_CELLS, LogRules
+from tallymark_store.fold.spilled_copies import FoldCells, spilled_copies
+from tallymark_store.fold.state_arrays import Ints
+
+LEVEL_START: Final = TIME_END_NS
+_CELLS_AT_ONCE: Final = 1 << 16
+
+
+def has_levels(fold: FoldCells, slot: int) -> bool:
+    """Return whether a metric has level cells."""
+    return bool(fold.state.counters[Counters.KEEPS_LEVELS]) and fold.schemas.record(slot).schema.carries_over
+
+
+def levels_until_ns(fold: FoldCells) -> int:
+    """Return an instant before which all changes in level cells are timed."""
+    return int(fold.state.counters[Counters.LEVELS_UNTIL])
+
+
+def keep_levels(fold: FoldCells, rules: LogRules) -> None:
+    """Have the core keep level cells if the log's rules say so, and make those of earlier changes. Raises DamagedError."""
+    state = fold.state
+    state.counters[Counters.KEEPS_LEVELS] = rules.version >= LEVEL_CELLS
+    slots = [slot for slot in range(fold.schemas.count) if has_levels(fold, slot)]
+    if not slots or levels_until_ns(fold) or state.counters[Counters.CHANGES_FROM] == TIME_END_NS:
+        return
+    _add(fold, None, state.cell_rows)
+    for kind in (2 * slot + is_period for slot in slots for is_period in (0, 1)):
+        for copy in spilled_copies(fold, kind):
+            _add(fold, copy.cells, int(copy.counters[Counters.CELLS]))
+
+
+def _add(fold: FoldCells, cells: Ints | None, count: int) -> None:
+    """Add the first of some cells to their level cells. None stands for the cells in memory, whose array may move."""
+    state, done = fold.state, 0
+    while done < count:
+        end = min(done + _CELLS_AT_ONCE, count)
+        state.make_room(end - done, 0)
+        source = state.arrays.cells if cells is None else cells
+        done = core.add_to_levels(state.arrays.native, fold.schemas.arrays.native, source, done, end)
+        state.enlarge_indexes()
+
+
+def all_levels(fold: FoldCells, slot: int, *, by_combination: bool, keeps_zero: bool) -> Ints | None:
+    """Return copies of all accounts' level cells; None if some account's cells by combination are incomplete."""
+    state = fold.state.arrays
+    found = np.empty(fold.state.cell_rows, np.int64)
+    count = core.scan_levels(state.native, slot, by_combination, keeps_zero, found, len(found))
+    return None if count < 0 else state.cells[found[:count]]
