@@ -29,7 +29,16 @@ groups:
         annotations: {summary: "{{ $labels.instance }} refuses events: no room for its log"}
       - alert: MemoryFull
         expr: tallymark_store_memory_full > 0
-        annotations: {summary: "{{ $labels.instance }} refuses events: memory_bytes is used up"}
+        annotations: {summary: "{{ $labels.instance }} refuses new accounts and values: memory_bytes is used up"}
+      # The store decides when to warn, so `tallymark status` shows the same causes, with their figures.
+      - alert: MemoryRunsOut
+        expr: tallymark_store_capacity_warning{cause=~"memory_high|memory_growth|memory_setting|process_memory"} > 0
+        for: 10m
+        annotations: {summary: "{{ $labels.instance }} will run out of memory: {{ $labels.cause }}"}
+      - alert: DiskRunsOut
+        expr: tallymark_store_capacity_warning{cause=~"disk_high|disk_growth"} > 0
+        for: 10m
+        annotations: {summary: "{{ $labels.instance }} will run out of disk space: {{ $labels.cause }}"}
       - alert: GatewayFull
         expr: min_over_time(tallymark_ingest_full[1m]) > 0
         annotations: {summary: "{{ $labels.instance }} holds callers back"}

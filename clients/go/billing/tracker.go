@@ -152,7 +152,7 @@ func refusalOf(one entry, err error) (refusedEntry, bool) {
 	case http.StatusNotFound:
 		return refusedEntry{one, "unknown_metric", refusal.Detail, true}, true
 	case http.StatusBadRequest, http.StatusForbidden, http.StatusConflict, http.StatusRequestEntityTooLarge:
-		return refusedEntry{one, refusal.Code, refusal.Detail, refusal.Status == http.StatusForbidden}, true
+		return refusedEntry{one, refusal.Code, refusal.Detail, refusal.Status == http.StatusForbidden || refusal.Code == "memory_full"}, true
 	}
 	return refusedEntry{}, false
 }

@@ -522,6 +522,21 @@ class Signatures:
     def count_hidden_units(self, fold: Pointer, rows: int, counts: Pointer, /) -> bool: ...
     def next_unit(self, fold: Pointer, file: int, record: int, end: int, /) -> int: ...
     def unsound_block(self, file: Pointer, first: int, end: int, /) -> int: ...
+    def find_new_values(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        slots: Pointer,
+        append_ns: int,
+        schemas: Pointer,
+        dimensions: Pointer,
+        fold: Pointer,
+        with_combinations: bool,
+        with_sets: bool,
+        is_new: Pointer,
+        /,
+    ) -> None: ...
+    def accounts_of_records(self, file: Pointer, first: int, end: int, accounts: Pointer, /) -> int: ...
     def ends_of_cells(
         self, fold: Pointer, schemas: Pointer, rows: Pointer, count: int, ends: Pointer, touched: Pointer, /
     ) -> None: ...

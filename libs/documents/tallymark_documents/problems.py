@@ -15,6 +15,7 @@ from tallymark_protocol.errors import (
     NotAllowedError,
     NotFoundError,
     OutcomeUnknownError,
+    Reason,
     TallymarkError,
     UnavailableError,
 )
@@ -116,6 +117,8 @@ def problem_of(error: TallymarkError | ProblemError) -> Problem:
 
 def code_of(error: TallymarkError) -> str:
     """Return the code of an error as text."""
+    if error.details.get("reason") == Reason.MEMORY_FULL:
+        return Reason.MEMORY_FULL.name.lower()
     try:
         return ErrorCode(error.code).name.lower()
     except ValueError:

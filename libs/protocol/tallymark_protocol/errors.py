@@ -328,6 +328,7 @@ class Reason(enum.IntEnum):
     REFUSED_TOGETHER = 38  # another event in the same all-or-nothing call was refused
     LEDGER_METRIC = 39  # the metric holds a feature's overage or alerts, and only the server writes to it
     ACCOUNT_ERASED = 40  # the account was erased
+    MEMORY_FULL = 41  # the account or a value is new, and the store's memory is nearly full
 
     @property
     def rejected(self) -> bool:
@@ -336,7 +337,23 @@ class Reason(enum.IntEnum):
 
 
 # The same event can be stored later, once an operator has acted or time has passed. Outboxes keep such events.
-CURABLE_REASONS: Final = frozenset({Reason.UNKNOWN_METRIC, Reason.TIME_IN_FUTURE, Reason.TOO_MANY_ACCOUNTS})
+CURABLE_REASONS: Final = frozenset(
+    {Reason.UNKNOWN_METRIC, Reason.TIME_IN_FUTURE, Reason.TOO_MANY_ACCOUNTS, Reason.MEMORY_FULL}
+)
+
+
+def verdict_for_clients(verdict: int) -> int:
+    """Return a leader's verdict as it travels to a client.
+
+    Released SDKs fail on a number that they don't know. MEMORY_FULL therefore travels as TOO_MANY_ACCOUNTS, which only names get
+    otherwise, and no event in a log. `verdict_of_server` reverses this.
+    """
+    return int(Reason.TOO_MANY_ACCOUNTS) if verdict == Reason.MEMORY_FULL else verdict
+
+
+def verdict_of_server(sent: int) -> int:
+    """Return the leader's verdict that a client has received; see `verdict_for_clients`."""
+    return int(Reason.MEMORY_FULL) if sent == Reason.TOO_MANY_ACCOUNTS else sent
 
 
 _SENTENCES: dict[int, str] = {
@@ -380,6 +397,10 @@ _SENTENCES: dict[int, str] = {
     Reason.REFUSED_TOGETHER: "another event in the same all-or-nothing call was refused",
     Reason.LEDGER_METRIC: "its metric holds a feature's overage or alerts, and only the server writes to it",
     Reason.ACCOUNT_ERASED: "its account was erased, and accepts no events",
+    Reason.MEMORY_FULL: (
+        "the store's memory is nearly full, so it accepts no new account, dimension value or unique value: raise memory_bytes "
+        "(see `tallymark status`), and try again"
+    ),
 }
 
 

@@ -15,10 +15,12 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
+    Reason,
     TallymarkError,
     UnavailableError,
     sentence,
     to_wire,
+    verdict_for_clients,
 )
 from tallymark_protocol.messages import (
     AccountForget,
@@ -104,7 +106,9 @@ class AccountNames:
                     numbers[position] = number
                 refused.update((positions[place], reason) for place, reason in answer.refused.items())
                 unregistered += [positions[place] for place in answer.unregistered]
-        return AccountNumbersResult(numbers, refused, sorted(unregistered), unanswered)
+        full = sorted(position for position, reason in refused.items() if reason == Reason.MEMORY_FULL)
+        refused = {position: verdict_for_clients(reason) for position, reason in refused.items()}
+        return AccountNumbersResult(numbers, refused, sorted(unregistered), unanswered, full)
 
     async def registered(self, names: list[str]) -> list[int]:
         """Register names, and return their numbers.
@@ -113,9 +117,10 @@ class AccountNames:
             TallymarkError: one of them can't be registered, at all or now.
         """
         found = await self.numbers(AccountNumbers(names, registers=True))
-        for position, reason in found.refused.items():
+        for position, sent in found.refused.items():
+            reason = Reason.MEMORY_FULL if position in found.memory_full else sent
             _, _, why = sentence(reason, index=position, detail=names[position]).partition(": ")
-            raise InvalidRequestError(why)
+            raise InvalidRequestError(why, details={"reason": int(reason)})
         for missing in found.unanswered:
             raise UnavailableError(missing.error.message)
         return found.numbers

@@ -213,6 +213,7 @@ class ClusterAdmin:
                     error=answer if isinstance(answer, str) else "",
                     log_bytes=told.log_bytes if told else 0,
                     is_full=bool(told and told.log_full),
+                    capacity=told.capacity if told else None,
                     **{name: details[name] for name in _DETAILS if name in details},
                 )
             )

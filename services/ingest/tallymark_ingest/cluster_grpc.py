@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError
+from msgspec.structs import asdict
 
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_protocol import messages
@@ -22,6 +23,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_runtime.generated.tallymark.cluster.v1 import (
+    Capacity,
     ChangeResponse,
     ClusterBase,
     DrainRequest,
@@ -32,6 +34,7 @@ from tallymark_runtime.generated.tallymark.cluster.v1 import (
     RecoverRequest,
     RecoverResponse,
     ReplaceRequest,
+    ResourceUse,
     StatusRequest,
     StatusResponse,
     Store,
@@ -114,6 +117,16 @@ def _store(store: messages.StoreInfo) -> Store:
         queued_bytes=store.queued_bytes,
         syncs=store.syncs,
         sync_ns=store.sync_ns,
+        capacity=None if store.capacity is None else _capacity(store.capacity),
+    )
+
+
+def _capacity(capacity: messages.Capacity) -> Capacity:
+    return Capacity(
+        memory=ResourceUse(**asdict(capacity.memory)),
+        disk=ResourceUse(**asdict(capacity.disk)),
+        is_refusing=capacity.is_refusing,
+        warnings=capacity.warnings,
     )
 
 

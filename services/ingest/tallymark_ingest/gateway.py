@@ -33,6 +33,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 import google_crc32c
+from msgspec.structs import replace
 
 from tallymark_ingest.append_sender import (
     DONE,
@@ -58,7 +59,14 @@ from tallymark_ingest.split import (
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import OK, explain
-from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, WireError, to_wire
+from tallymark_protocol.errors import (
+    ErrorCode,
+    Reason,
+    RemoteProtocolError,
+    WireError,
+    to_wire,
+    verdict_for_clients,
+)
 from tallymark_protocol.messages import (
     Appended,
     AppendHeader,
@@ -79,6 +87,7 @@ _PLACES: Final = {int(FrameType.TAKE): 2, int(FrameType.LOOK_UP): 3}
 _ASYNC: Final = 1
 _TOGETHER: Final = 4
 _TAKE: Final = int(FrameType.TAKE)
+_MEMORY_FULL: Final = int(Reason.MEMORY_FULL)
 _LOOK_UP: Final = int(FrameType.LOOK_UP)
 # The leader may judge a payload as often as it has chunks whose events stand together.
 _TOGETHER_REQUESTS_MAX: Final = 64
@@ -466,6 +475,8 @@ class Gateway(AppendSender):
         receipt = Receipt(self.partition_count, runs, outcomes, failures, request.rooms)
         if request.repeatable is not None:
             receipt = self._as_first_sent(request.repeatable, receipt)
+        if receipt.outcomes:
+            receipt = _for_clients(receipt)
         # The type of an answer follows that of its request.
         self.answers.append(Answer(request.connection, request.request_id, request.kind + 1, encode(receipt)))
         if request.kind != _LOOK_UP:
@@ -582,3 +593,12 @@ def _checked(append: Append, appended: Appended, moves: tuple[Move, ...]) -> lis
                 raise RemoteProtocolError("malformed answer to an append: an outcome for an unknown event")
             before = position
     return outcomes
+
+
+def _for_clients(receipt: Receipt) -> Receipt:
+    """Return a receipt with verdicts that all SDKs know."""
+    outcomes = [
+        replace(one, reason=verdict_for_clients(one.reason)) if one.reason == _MEMORY_FULL else one
+        for one in receipt.outcomes
+    ]
+    return replace(receipt, outcomes=outcomes)

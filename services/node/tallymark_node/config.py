@@ -114,7 +114,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str = "tallymark-data"
     # The store's failure zone. The replicas of a partition are spread over zones.
     zone: str = ""
-    # Memory for totals, event ids and alerts; the rest spills to disk. 0: half of the machine or container; -1: no limit. Set
+    # Memory for all of a store's state. 0: half of the machine or container; -1: no limit. Set
     # it for each of several stores on one machine.
     memory_bytes: int = 0
     # How many account names the cluster registers.

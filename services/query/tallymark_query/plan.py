@@ -16,7 +16,7 @@ import msgspec
 from tallymark_framing.turns import ordered
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError, verdict_for_clients
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsPage,
@@ -357,7 +357,7 @@ def events_page(partition: int, answer: EventsResult) -> EventsPage:
         as_of={partition: answer.as_of},
         lag=nonzero({partition: answer.lag}),
         silence_ms=nonzero({partition: answer.silence_ms}),
-        refused=answer.refused,
+        refused=answer.refused and {verdict_for_clients(one): count for one, count in answer.refused.items()},
         refused_since_ns=answer.refused_since_ns,
     )
 

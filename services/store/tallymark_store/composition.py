@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -28,6 +29,7 @@ from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
+from tallymark_store.capacity.watch import CapacityWatch
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
@@ -81,6 +83,7 @@ class StoreParts(NamedTuple):
     snapshots: Snapshots
     backups: Backups
     spilling: Spilling
+    capacity: CapacityWatch
     checkpointer: Checkpointer
     purger: Purger
     verifier: FileVerifier
@@ -233,8 +236,17 @@ def compose(
         on_damage=store.refuse,
         offload=offload,
         reserve_bytes=config.wal.segment_bytes,
-        resident_bytes_max=memory_budget.resident_of(config.memory_bytes),
-        on_crowded=store.refuse_events,
+    )
+    id_budget = IdBudget(id_bytes)
+    capacity = CapacityWatch(
+        store,
+        ports,
+        opened.disk,
+        manifests,
+        archiving,
+        memory_bytes=config.memory_bytes,
+        use_room=partial(_divide_room, spilling, id_budget, archiving),
+        spawn=spawn,
     )
     checkpointer = Checkpointer(
         store,
@@ -245,7 +257,7 @@ def compose(
         interval_s=config.checkpoint_interval_s,
         events_max=config.checkpoint_events,
         log_bytes_max=config.wal.log_bytes_max,
-        id_budget=IdBudget(id_bytes),
+        id_budget=id_budget,
         archiving=archiving,
         expire=loans.expire,
         offload=offload,
@@ -298,6 +310,7 @@ def compose(
         snapshots=snapshots,
         backups=backups,
         spilling=spilling,
+        capacity=capacity,
         checkpointer=checkpointer,
         purger=purger,
         verifier=FileVerifier(store, manifests, archiving, ports.rng, offload),
@@ -314,7 +327,7 @@ def compose(
                 names_max=-(-config.account_names_max // partition_count),
                 offload=offload,
             ),
-            StatusCalls(store, checkpointer, pins, opened.disk, node_id=config.node_id, offload=offload),
+            StatusCalls(store, checkpointer, pins, capacity, node_id=config.node_id, offload=offload),
             backups,
             definitions.sources,
             EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
@@ -325,6 +338,14 @@ def compose(
             BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
         ),
     )
+
+
+def _divide_room(spilling: Spilling, id_budget: IdBudget, archiving: Archiving, room_bytes: int) -> None:
+    """Give each kind of spillable state its share of some memory."""
+    spilling.use_budgets(memory_budget.cells_of(room_bytes) or 0, memory_budget.alerts_of(room_bytes) or 0)
+    id_budget.limit_bytes = memory_budget.ids_of(room_bytes)
+    if archiving.archiver is not None:
+        archiving.archiver.reader_memory.use_budget(memory_budget.footers_of(room_bytes))
 
 
 def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
@@ -374,12 +395,14 @@ def running_work(
         parts.checkpointer.merger.run(),
         parts.copies.tidy(),
         parts.verifier.run(),
+        parts.capacity.watch_disk(),
         ZoneKeeper(ports.coordinator, store.catalog, may_change_clocks, ports.clock.now_ns).run(),
     ]
     if opened.reserve is not None:
         work.append(reserved.keep(opened.reserve, ports.offload))
     if memory_budget.cells_of(config.memory_bytes) is not None:
         work.append(parts.spilling.run(Pace(store)))
+        work.append(parts.capacity.watch_memory())
     if opened.histories.waiting:
         work.append(opened.histories.settle(store))
     return work if archiver is None else work + _work_of(archiver)

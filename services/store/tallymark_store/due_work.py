@@ -19,6 +19,7 @@ async def catch_up(parts: StoreParts) -> int:
     await _fold_all(parts)
     next_ns = await parts.threshold_watch.check()
     await _fold_all(parts)
+    await parts.capacity.check_if_due()
     ledgers = (partition.judged.ledger for partition in store.partitions.values())
     reviews = [ledger.tables.counters.item(LedgerCounters.DUE_NS) for ledger in ledgers if ledger.features]
     return min([next_ns, *(due_ns for due_ns in reviews if due_ns > now_ns)])

@@ -1,36 +1,40 @@
 """Derives a store's memory limit from the `memory_bytes` setting, and divides the limit into shares.
 
-Each share covers one kind of data that can also be kept on disk, across all partitions. The unused part of a share is not given
-to anything else, so the shares are independent:
+All state counts (`capacity.memory_use`). Each share covers one kind of state that can also be kept on disk, across all partitions.
+The shares divide the **room**: what the other state leaves of the limit, and at least an eighth of the limit.
 
     a half       cells and sets, including the memory overhead of their files (`checkpoints.spiller`)
     a quarter    remembered event ids, including the memory overhead of their files (`checkpoints.id_budget`)
     an eighth    alert records (`checkpoints.spiller`)
     a sixteenth  parsed footers of archive files, at most 256 MiB (`archive.reader`)
-    the rest     data without its own limit, and work in progress: reads, merges, checkpoints
+    the rest     work in progress: reads, merges, checkpoints
 
 Memory freed by spilling is reused for new data: the process stops growing, but does not shrink.
 
-Sets of open periods and dimension values can't be spilled. If they alone use all the memory, the store refuses new events,
-because a process that ran out of memory would run out again at every start.
+When the state that can't spill nears the limit, the store refuses new accounts and values (`capacity.rules`), because a process that
+ran out of memory would run out again at every start.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from tallymark_runtime.system.system_calls import process_facts
 from tallymark_store.control_groups import own_memory_limit_files
 
 UNBOUNDED = -1  # of the setting
 SMALL_BYTES = 16 * 1024 * 1024  # with less memory, files are read and written all the time
-RESIDENT_LEAST_BYTES = 64 * 1024 * 1024  # data that can't leave memory may always take so much
+UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # state that can't spill may always take so much
 # The shares, as divisors.
 _CELLS_SHARE = 2
 _IDS_SHARE = 4
 _ALERTS_SHARE = 8
 _FOOTERS_SHARE = 16
+_ROOM_LEAST_SHARE = 8
 
 
 def memory_of(setting: int) -> int | None:
@@ -53,6 +57,27 @@ def available(limits: Sequence[str]) -> int:
     return memory
 
 
+def machine_memory() -> tuple[int, int]:
+    """Return the memory in use, without cached files, and the memory that there is.
+
+    In a container these are the container's. Otherwise they are the process's use, or 0 if the system doesn't tell, and the machine's size.
+    """
+    return memory_use(own_memory_limit_files(), process_facts("status"))
+
+
+def memory_use(limits: Sequence[str], status: str) -> tuple[int, int]:
+    """Do the work of `machine_memory`, given the files that may limit the process and the text of its `status` in proc(5)."""
+    size = available(limits)
+    for name in limits:
+        if available([name]) == size < available([]):
+            with contextlib.suppress(OSError):
+                statistics = Path(name).with_name("memory.stat").read_text(encoding="ascii")
+                if found := re.search(r"^(?:anon|total_rss) (\d+)$", statistics, re.MULTILINE):
+                    return int(found[1]), size
+    found = re.search(r"^RssAnon:\s+(\d+) kB$", status, re.MULTILINE)
+    return (1_024 * int(found[1]) if found else 0), size
+
+
 def warning_of(setting: int) -> str:
     """Return a warning of a setting that is too small to work well; "" for all others."""
     memory = memory_of(setting)
@@ -70,10 +95,22 @@ def cells_of(setting: int) -> int | None:
     return None if memory is None else memory // _CELLS_SHARE
 
 
-def resident_of(setting: int) -> int | None:
-    """Return how much memory data that can't leave it may take before the store takes no more events; None: no bound."""
+def unspillable_of(setting: int) -> int | None:
+    """Return the limit of the state that can't spill; None: no bound."""
     memory = memory_of(setting)
-    return None if memory is None else max(memory, RESIDENT_LEAST_BYTES)
+    return None if memory is None else max(memory, UNSPILLABLE_LEAST_BYTES)
+
+
+def room_of(memory_bytes: int, limit_bytes: int | None, unshared_bytes: int) -> int:
+    """Return the bytes that the shares divide.
+
+    Args:
+        memory_bytes: by the setting.
+        limit_bytes: that all state has to fit into; None: no bound.
+        unshared_bytes: of the state that belongs to no share.
+    """
+    left = memory_bytes if limit_bytes is None else min(limit_bytes - unshared_bytes, memory_bytes)
+    return max(left, memory_bytes // _ROOM_LEAST_SHARE, 1)
 
 
 def ids_of(setting: int) -> int | None:

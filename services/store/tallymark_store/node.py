@@ -143,6 +143,7 @@ class StoreNode:
         if parts.archiver is not None:
             # Before any answer: only the archive may have old raw events, and it goes along with snapshots.
             await parts.archiver.archives.open_all()
+        await parts.capacity.start()
         parts.snapshots.start()
         parts.store.start()
         await parts.leased_keys.start()
@@ -156,6 +157,7 @@ class StoreNode:
             self._watch_thresholds(parts, record)
         if config.replication_factor == 1:
             await self._wait_leading(parts)
+            parts.capacity.check_memory()
             # A restored server shows no erased account, even for a moment.
             await parts.calls.erasures.log_due()
         self._has_started = True

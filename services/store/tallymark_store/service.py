@@ -35,6 +35,7 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
 from tallymark_runtime.system.clock import Clock
+from tallymark_store import memory_budget
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
@@ -101,6 +102,7 @@ class StoreService(HandlerBase):
             # No other store waits for this one's heartbeats, so its loop may wait for the disk.
             threads=functools.partial(WalThreads, syncs_small=hosted is not None),
             offload=self._threads,
+            machine_memory=memory_budget.machine_memory,
             moving=moving,
             secrets=secrets,
         )

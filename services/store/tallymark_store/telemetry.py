@@ -10,10 +10,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from tallymark_protocol.messages import Capacity
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_outcomes
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.logs import LeadershipChange
 from tallymark_store import memory_budget
+from tallymark_store.capacity.rules import CAUSES
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.partition import Partition
@@ -51,7 +54,7 @@ RECYCLED_BYTES = Family(
     "counter",
     "Size of removed log files.",
 )
-MEMORY_FULL = Family("tallymark_store_memory_full", "gauge", "1 while events are refused: memory full.")
+MEMORY_FULL = Family("tallymark_store_memory_full", "gauge", "1 while new accounts and values are refused.")
 LOG_FULL = Family("tallymark_store_log_full", "gauge", "1 while the log is full.")
 CHECKPOINTS = Family("tallymark_store_checkpoints_total", "counter", "Checkpoints taken.")
 CHECKPOINT_AGE = Family(
@@ -131,6 +134,22 @@ ARCHIVE_SECONDS = Family(
 )
 # Absent where `memory_bytes` sets no bound.
 MEMORY_BUDGET = Family("tallymark_store_memory_budget_bytes", "gauge", "Memory allowed by memory_bytes.")
+MEMORY = Family("tallymark_store_memory_bytes", "gauge", "Memory of each kind of state.", ("kind",))
+UNSPILLABLE = Family("tallymark_store_unspillable_bytes", "gauge", "Memory of the state that can't spill.")
+# The store measures its disk once a minute.
+DISK = Family("tallymark_store_disk_bytes", "gauge", "Size of each kind of file.", ("kind",))
+DISK_FREE = Family("tallymark_store_disk_free_bytes", "gauge", "Free space on the store's disk.")
+# Absent while nothing is known to grow.
+FULL_IN = Family(
+    "tallymark_store_full_in_seconds",
+    "gauge",
+    "Forecast until the memory, or the disk, is full.",
+    ("kind",),
+    scale=NS,
+)
+WARNING = Family(
+    "tallymark_store_capacity_warning", "gauge", "1 while the status has this warning.", ("cause",)
+)
 LEASE_SECONDS = Family(
     "tallymark_store_lease_seconds",
     "gauge",
@@ -279,7 +298,7 @@ class StoreTelemetry:
         scrape.add(HELD_TAILS, store.tail.waiting_count)
         scrape.add(BACKLOG, store.backlog_bytes)
         _add_log(scrape, store.wal)
-        scrape.add(MEMORY_FULL, bool(store.crowded))
+        _add_capacity(scrape, parts.capacity.capacity())
         for number, partition in sorted(store.partitions.items()):
             _add_partition(scrape, partition, store.replicas.get(number))
             scrape.add(WAITING, store.appends.waiting_count(number), str(number))
@@ -312,6 +331,21 @@ class StoreTelemetry:
 def _add_counters(scrape: Scrape, counters: StoreCounters) -> None:
     scrape.add(APPENDS, counters.appends)
     add_outcomes(scrape, EVENTS, counters.stored, counters.outcomes)
+
+
+def _add_capacity(scrape: Scrape, capacity: Capacity) -> None:
+    memory, disk = capacity.memory, capacity.disk
+    scrape.add(MEMORY_FULL, capacity.is_refusing)
+    scrape.add(UNSPILLABLE, memory.used_bytes)
+    if disk.limit_bytes:
+        scrape.add(DISK_FREE, disk.limit_bytes - disk.used_bytes)
+    for family, resource, use in ((MEMORY, "memory", memory), (DISK, "disk", disk)):
+        for kind, size in use.kinds.items():
+            scrape.add(family, size, kind)
+        if use.days_left is not None:
+            scrape.add(FULL_IN, use.days_left * DAY_NS, resource)
+    for cause in CAUSES:
+        scrape.add(WARNING, cause in capacity.warnings, cause)
 
 
 def _add_log(scrape: Scrape, wal: Wal) -> None:

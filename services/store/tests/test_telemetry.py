@@ -10,6 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
+from tallymark_protocol.messages import Capacity, ResourceUse
 from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_runtime.monitoring.telemetry import Telemetry
 from tallymark_runtime.system.clock import ManualClock
@@ -24,6 +25,13 @@ from tallymark_store.telemetry import StoreTelemetry
 S = 1_000_000_000
 OK, DUPLICATE, REPEAT, UNKNOWN = (
     int(reason) for reason in (Reason.ACCEPTED, Reason.DUPLICATE, Reason.REPEAT, Reason.UNKNOWN_METRIC)
+)
+
+
+_CAPACITY = Capacity(
+    ResourceUse(70, 100, {"grants": 70, "cells": 20}, 10, 2),
+    ResourceUse(30, 100, {"log": 30}),
+    warnings={"memory_growth": "soon"},
 )
 
 
@@ -70,7 +78,6 @@ def _store(partitions, replicas):
     return SimpleNamespace(
         counters=StoreCounters(),
         appends=SimpleNamespace(waiting_count=lambda _: 2),
-        crowded="",
         events_folded=6,
         backlog_bytes=77,
         tail=SimpleNamespace(waiting_count=2),
@@ -105,6 +112,7 @@ def _figures(
         or SimpleNamespace(sending=SimpleNamespace(sent=0, sent_bytes=0), installed=0, received_bytes=0),
         archiver=archiver,
         verifier=SimpleNamespace(verified_bytes=0),
+        capacity=SimpleNamespace(capacity=lambda: _CAPACITY),
         lease=SimpleNamespace(lease=int(lease_deadline_ns > 0), deadline_ns=lease_deadline_ns),
     )
     node = SimpleNamespace(parts=None if store is None else parts)
@@ -137,6 +145,22 @@ def test_a_refused_archive_is_1_in_a_series_that_is_always_there():
     names = {key[0] for key in _figures(store)}
     assert not {name, "tallymark_store_memory_budget_bytes"} & names
     assert not [key for key in found if "archive_home" in key[0]]
+
+
+def test_memory_and_disk_have_a_series_for_each_kind():
+    """A resource that doesn't grow has no forecast."""
+    found = _figures(_store([], []))
+    assert found["tallymark_store_memory_bytes", (("kind", "cells"),)] == 20
+    assert found["tallymark_store_disk_bytes", (("kind", "log"),)] == 30
+    assert (
+        found["tallymark_store_disk_free_bytes", ()] == found["tallymark_store_unspillable_bytes", ()] == 70
+    )
+    forecasts = {key[1]: value for key, value in found.items() if key[0] == "tallymark_store_full_in_seconds"}
+    assert forecasts == {(("kind", "memory"),): 2 * 86_400}
+    warned = [
+        key[1] for key, value in found.items() if key[0] == "tallymark_store_capacity_warning" and value
+    ]
+    assert warned == [(("cause", "memory_growth"),)]
 
 
 def test_the_home_of_an_archive_has_figures():

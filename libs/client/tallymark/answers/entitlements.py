@@ -165,7 +165,7 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
             f"the grant expires before it starts, or starts during usage whose raw events are past retain_raw_days; or the feature {feature!r} "
             "can't have soft limits: no metric draws on it, or an older release created it and it must be updated once"
         )
-    raise InvalidRequestError(message)
+    raise InvalidRequestError(message, details={"reason": reason})
 
 
 def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
@@ -215,7 +215,7 @@ def checked(answer: Taken, metric_code: str) -> Taken:
     if answer.reason is Reason.UNKNOWN_METRIC:
         raise unknown_metric(metric_code)
     if answer.reason is not None and answer.reason not in NO_ROOM:
-        raise InvalidRequestError(answer.message)
+        raise InvalidRequestError(answer.message, details={"reason": answer.reason})
     return answer
 
 

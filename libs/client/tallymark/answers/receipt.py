@@ -17,7 +17,7 @@ import msgspec
 from tallymark_protocol import messages
 from tallymark_protocol.chunks.events import Body
 from tallymark_protocol.chunks.invalid_events import BadEvent
-from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, sentence
+from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, sentence, verdict_of_server
 from tallymark_protocol.messages import EventOutcome, PartitionRun, Room
 from tallymark_protocol.model import Event
 from tallymark_protocol.values.identifiers import partition_of
@@ -388,10 +388,10 @@ def _sort_in(details: _Details, index: int, outcome: EventOutcome, event: Event 
     elif outcome.reason == Reason.CONFLICT:
         details.conflicts.append(Original(index, outcome.stored_in, outcome.offset, event))
     else:
-        reason: Reason | int = outcome.reason
+        reason: Reason | int = verdict_of_server(outcome.reason)
         detail = ""
         with contextlib.suppress(ValueError):  # a reason of a newer server stays a number
-            reason = Reason(outcome.reason)
+            reason = Reason(reason)
         if event is not None and reason == Reason.UNKNOWN_METRIC:
             detail = event.metric_code
         details.rejected.append(Rejection(index, reason, sentence(reason, index=index, detail=detail), event))

@@ -21,6 +21,7 @@ from tallymark_protocol.errors import (
     Reason,
     RemoteProtocolError,
     outcome_text,
+    verdict_of_server,
 )
 from tallymark_protocol.messages import (
     AlertRecord,
@@ -457,7 +458,7 @@ def refused_of(page: EventsPage, now_ns: int) -> Refused:
     """Read the counts of refused events. An older server sends none, and then `since` is now."""
     if page.refused is None:
         return Refused(duplicates=0, rejected={}, since=from_ns(now_ns))
-    found = {Reason(reason): count for reason, count in sorted(page.refused.items())}
+    found = {Reason(verdict_of_server(reason)): count for reason, count in sorted(page.refused.items())}
     return Refused(
         duplicates=found.get(Reason.DUPLICATE, 0),
         rejected={reason: count for reason, count in found.items() if reason.rejected},

@@ -103,7 +103,7 @@ class NameCache:
                 last = _cause(result, earlier)
             for position, (name, number) in enumerate(zip(part, result.numbers, strict=True)):
                 if position in result.refused:
-                    refused[name] = _refusal(result.refused[position], name)
+                    refused[name] = _refusal(result, position, name)
                 elif position not in left:
                     self._remember(name, number)
         return Learned(refused, last)
@@ -140,7 +140,8 @@ class NameCache:
         if result.unanswered:
             raise _cause(result, earlier)
         if result.refused:
-            raise InvalidRequestError(_refusal(result.refused[0], account).message)
+            refusal = _refusal(result, 0, account)
+            raise InvalidRequestError(refusal.message, details={"reason": refusal.reason})
         if not result.unregistered:
             self._remember(account, result.numbers[0])
         return result.numbers[0]
@@ -179,7 +180,8 @@ def _cause(result: AccountNumbersResult, earlier: TallymarkError | None) -> Tall
     return error_from_wire(wire.code, wire.retriable, wire.message, wire.details)
 
 
-def _refusal(reason: int, name: str) -> Refusal:
+def _refusal(result: AccountNumbersResult, position: int, name: str) -> Refusal:
+    reason = Reason.MEMORY_FULL if position in result.memory_full else result.refused[position]
     if reason == Reason.INVALID_ACCOUNT:
         return Refusal(
             Reason.INVALID_ACCOUNT,

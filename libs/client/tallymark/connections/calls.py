@@ -168,7 +168,8 @@ class AsyncCalls:
         if error is not None:
             raise error
         if refused:
-            raise InvalidRequestError(next(iter(refused.values())).message)
+            first = next(iter(refused.values()))
+            raise InvalidRequestError(first.message, details={"reason": first.reason})
         return {name: self._names.numbers[name] for name in names}
 
     async def _call(self, message: Message, kind: type[Any], timeout: float | None) -> Any:

@@ -297,7 +297,7 @@ def held_or_refused(answer: Taken, feature: str) -> Taken:
                 "a reservation with this id was made with different terms", code=ErrorCode.ID_USED
             )
         if answer.reason not in NO_ROOM:
-            raise InvalidRequestError(answer.message)
+            raise InvalidRequestError(answer.message, details={"reason": answer.reason})
         raise LimitReachedError(
             answer.message if answer.cap else f"the account has {answer.left} of {feature!r:.80} left",
             details={"left": answer.left, "cap": answer.cap, "retry_after": answer.retry_after},

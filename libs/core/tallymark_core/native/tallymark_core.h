@@ -1362,6 +1362,16 @@ TM_LONG int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, 
 /* Return the first of the blocks [first, end) of a file that is damaged, also in its padding; -1 if none is. */
 TM_LONG int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end);
 
+/* ---------------------------------------------------------------- near the limit of memory: restrictions.c */
+
+/* Mark the events that would give a dimension a new value; if asked also those with a new combination, or a new value of a set.
+ * Events whose slot is below 0, or unknown to the fold, stay unmarked. */
+TM_LONG void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots, int64_t append_ns,
+    const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold, bool with_combinations,
+    bool with_sets, bool *is_new);
+/* Write the accounts of a file's records [first, end), once for each run of equal ones. Return how many. */
+TM_LONG int64_t tm_accounts_of_records(const tm_unit_file *file, int64_t first, int64_t end, uint64_t *accounts);
+
 /* ---------------------------------------------------------------- moving units out of memory: eviction.c, unit_files.c */
 
 /* A unit that was copied for a file. */

@@ -65,6 +65,7 @@ class AccountNumbersResult(Message, frozen=True):
     refused: dict[int, int] = {}  # as in NamesResult
     unregistered: list[int] = []  # as in NamesResult
     unanswered: list[UnansweredNames] = []
+    memory_full: list[int] = []  # the positions in `refused` whose TOO_MANY_ACCOUNTS stands for MEMORY_FULL
 
 
 class AccountList(Message, frozen=True, tag="account_list"):

@@ -36,6 +36,28 @@ class StoreEndRestore(Message, frozen=True, tag="store_end_restore"):
     partition: int
 
 
+class ResourceUse(Message, frozen=True):
+    """How full a store's memory or disk is."""
+
+    used_bytes: int  # of memory: by the state that can't spill
+    limit_bytes: int  # of a disk: the used and the free bytes; 0: not known
+    kinds: dict[str, int] = {}  # the bytes of each kind of state, or of file
+    daily_growth_bytes: int | None = None  # None: the store has run for too few days
+    days_left: int | None = None  # until the store refuses something; None: nothing is known to grow
+
+
+class Capacity(Message, frozen=True):
+    """A store's memory and disk."""
+
+    memory: ResourceUse
+    disk: ResourceUse
+    is_refusing: bool = False  # whether new accounts and values are refused
+    largest_kind: str = ""  # of the state that can't spill
+    process_bytes: int = 0  # the memory that the process or its container uses; 0: not known
+    machine_bytes: int = 0  # the memory of the machine or container; 0: not known
+    warnings: dict[str, str] = {}  # sentences for an operator, by cause
+
+
 class StatusResult(Message, frozen=True):
     """All partitions of a store."""
 
@@ -44,6 +66,7 @@ class StatusResult(Message, frozen=True):
     log_bytes: int
     log_full: bool
     details: dict[str, int] = {}
+    capacity: Capacity | None = None  # None from an older store
 
 
 class StoreDigest(Message, frozen=True, tag="store_digest"):
@@ -167,6 +190,7 @@ class StoreInfo(Message, frozen=True):
     queued_bytes: int = 0  # of events that wait for the disk or for the fold
     syncs: int = 0  # of its log, since its start
     sync_ns: int = 0  # that these syncs took
+    capacity: Capacity | None = None  # None: the store hasn't reported it
 
 
 class PartitionInfo(Message, frozen=True):

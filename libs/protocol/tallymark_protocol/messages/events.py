@@ -20,7 +20,7 @@ class EventOutcome(Message, frozen=True):
     """The outcome of an event that was not simply stored."""
 
     index: int  # in the chunk
-    reason: int  # errors.Reason
+    reason: int  # errors.Reason, by `errors.verdict_for_clients`
     partition: int
     offset: int  # of the original event for a duplicate or a conflict, else -1
     # The partition that has given this offset, which differs after a move; -1: `partition`.
@@ -204,7 +204,7 @@ class EventsPage(Message, frozen=True):
     as_of: dict[int, int] = {}
     lag: dict[int, int] = {}
     silence_ms: dict[int, int] = {}
-    refused: dict[int, int] | None = None  # as in EventsResult
+    refused: dict[int, int] | None = None  # as in EventsResult, by `errors.verdict_for_clients`
     refused_since_ns: int = 0
 
 

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from tallymark_api import limits
 from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
+from tallymark_documents.capacity import CapacityOut, capacity_document
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus
 
 
@@ -34,6 +35,7 @@ class StoreOut(msgspec.Struct, frozen=True, kw_only=True):
         int, Meta(description="How often the store has synced its log to disk since it started.")
     ]
     sync_ns: Annotated[int, Meta(description="The total duration of those syncs.")]
+    capacity: Annotated[CapacityOut | None, Meta(description="Null if the store didn't report it.")]
     error: Annotated[str, Meta(description="Why the store didn't respond.")]
 
 
@@ -85,6 +87,7 @@ async def show(context: ApiContext, _: Call) -> Answer:
             queued_bytes=store.queued_bytes,
             syncs=store.syncs,
             sync_ns=store.sync_ns,
+            capacity=None if store.capacity is None else capacity_document(store.capacity),
             error=store.error,
         )
         for store in info.stores

@@ -36,6 +36,7 @@ function troubles({ stores, partitions }) {
     ...stores.filter((store) => !store.is_up).map((store) => `store ${store.id} is down: start it, or run tallymark cluster replace ${store.id}`),
     ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full: free up space, or add a store`),
     ...stores.filter((store) => !store.is_full && store.free_bytes !== null && store.free_bytes < LITTLE_ROOM).map((store) => `the disk of store ${store.id} has only ${bytes(store.free_bytes)} left: free up space`),
+    ...stores.flatMap((store) => Object.values(store.capacity?.warnings ?? {}).map((warning) => `store ${store.id}: ${warning}`)),
     ...stores.filter((store) => store.queued_bytes > LONG_QUEUE).map((store) => `${bytes(store.queued_bytes)} of events are queued in store ${store.id}: if the queue doesn't shrink, add a store`),
     ...stores.filter((store) => store.syncMs > SLOW_SYNC_MS).map((store) => `the disk of store ${store.id} takes ${Math.round(store.syncMs)} ms for a write, and each call waits for one`),
     ...partitions.flatMap((one) => Object.entries(one.behind).filter(([, count]) => count > FAR_BEHIND).map(([id, count]) => `the replica of partition ${one.partition} on store ${id} is ${number(count)} events behind`)),
@@ -84,11 +85,19 @@ function health() {
   }, { class: "wide" }, CURVE_MS);
 }
 
+/** Returns how full a store's memory or disk is, and when it will be full. */
+function fullness(use) {
+  if (!use?.limit_bytes) return "–";
+  const forecast = use.days_left === null ? "" : `, full in ${many(use.days_left, "day")}`;
+  return `${Math.round((100 * use.used_bytes) / use.limit_bytes)}%${forecast}`;
+}
+
 async function stores() {
   const found = await ask("/v1/cluster");
   return [
-    table([["store", false], ["address", false, false, true], ["zone", false, false, true], ["state", false], ["replicas", true], ["leads", true], ["log", true, true], ["free", true, true]], found.stores.map((store) => [
+    table([["store", false], ["address", false, false, true], ["zone", false, false, true], ["state", false], ["replicas", true], ["leads", true], ["log", true, true], ["free", true, true], ["memory", true, true], ["disk", true, true]], found.stores.map((store) => [
       store.id, store.address, store.zone, store.error || (store.is_up ? (store.is_draining ? "draining" : "up") : "down"), store.copies, store.leads, bytes(store.log_bytes), store.free_bytes === null ? "–" : bytes(store.free_bytes),
+      fullness(store.capacity?.memory), fullness(store.capacity?.disk),
     ]), "No stores."),
   ];
 }

@@ -10,7 +10,7 @@ from tallymark_node.cli.common import tell
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from tallymark_protocol.messages import ClusterChange, ClusterInfo, PartitionInfo, StoreInfo
+    from tallymark_protocol.messages import Capacity, ClusterChange, ClusterInfo, PartitionInfo, StoreInfo
 
 
 PARTITIONS_NAMED = 5  # how many partitions a message lists
@@ -207,6 +207,16 @@ def show_status(info: ClusterInfo) -> None:
     )
 
 
+def capacity_json(capacity: Capacity) -> dict[str, Any]:
+    """Return a store's memory and disk for JSON, as the HTTP API has them."""
+    from msgspec import to_builtins
+
+    from tallymark_documents.capacity import capacity_document
+
+    found: dict[str, Any] = to_builtins(capacity_document(capacity))
+    return found
+
+
 def info_json(info: ClusterInfo) -> dict[str, Any]:
     """Return a cluster's status for JSON."""
     from msgspec.structs import asdict
@@ -219,7 +229,14 @@ def info_json(info: ClusterInfo) -> dict[str, Any]:
         "leaderships_to_move": leaders,
         "replication_factor": info.replication_factor,
         "epoch_base": info.epoch_base,
-        "stores": [{**asdict(store), "state": store_state(store)} for store in info.stores],
+        "stores": [
+            {
+                **asdict(store),
+                "capacity": store.capacity and capacity_json(store.capacity),
+                "state": store_state(store),
+            }
+            for store in info.stores
+        ],
         "partitions": [
             {**asdict(item), "is_settled": item.is_settled, "state": partition_state(item, away)}
             for item in info.partitions

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
 from tallymark_node.cli.cluster import open_gateway
-from tallymark_node.cli.cluster_status import named_partitions, store_state
+from tallymark_node.cli.cluster_status import capacity_json, named_partitions, store_state
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from tallymark import AsyncClient
+    from tallymark_protocol.messages import Capacity, ResourceUse
 
 
 class _Summary(NamedTuple):
@@ -19,6 +23,7 @@ class _Summary(NamedTuple):
 
     text: str
     problems: list[str]
+    capacities: Mapping[str, Capacity] = {}  # by store
 
 
 async def _cluster(options: Options, _: AsyncClient) -> _Summary:
@@ -32,7 +37,40 @@ async def _cluster(options: Options, _: AsyncClient) -> _Summary:
     served = len(info.partitions) - len(leaderless)
     healthy = len(info.stores) - len(unwell)
     text = f"{healthy} of {len(info.stores)} stores healthy, {served} of {len(info.partitions)} partitions served"
-    return _Summary(text, problems)
+    capacities = {store.node_id: store.capacity for store in info.stores if store.capacity is not None}
+    for name, capacity in capacities.items():
+        problems += [f"the store {name}: {warning}" for warning in capacity.warnings.values()]
+    return _Summary(text, problems, capacities)
+
+
+def _fullest(uses: Mapping[str, ResourceUse], of_what: str) -> str:
+    """Describe the memory or disk of the store where it runs out first, or else is fullest."""
+
+    def urgency(name: str) -> tuple[float, float]:
+        use = uses[name]
+        days_left = math.inf if use.days_left is None else use.days_left
+        return days_left, -use.used_bytes / (use.limit_bytes or math.inf)
+
+    use = uses[name := min(uses, key=urgency)]
+    text = f"{use.used_bytes / 1e6:,.0f} MB{of_what}"
+    if use.limit_bytes:
+        text += f", {use.used_bytes / use.limit_bytes:.0%} of {use.limit_bytes / 1e6:,.0f} MB"
+    if use.days_left == 0:
+        text += "; full"
+    elif use.days_left is not None:
+        text += f"; full in {use.days_left:,} {'day' if use.days_left == 1 else 'days'}"
+    else:
+        text += "; no forecast yet" if use.daily_growth_bytes is None else "; not growing"
+    return text if len(uses) == 1 else f"{text} (the store {name})"
+
+
+def _capacity_lines(capacities: Mapping[str, Capacity]) -> dict[str, str]:
+    if not capacities:
+        return {}
+    return {
+        "memory": _fullest({name: one.memory for name, one in capacities.items()}, " that can't spill"),
+        "disk": _fullest({name: one.disk for name, one in capacities.items()}, ""),
+    }
 
 
 async def _metrics(_: Options, client: AsyncClient) -> _Summary:
@@ -81,7 +119,7 @@ _LINE_SECONDS = 5.0
 @click.command(short_help="Show the server's health and what needs attention.")
 @client_command
 async def status(options: Options) -> int | None:
-    """Show a summary of the server: stores, definitions, running operations, senders and webhooks.
+    """Show a summary of the server: stores, memory and disk, definitions, running operations, senders and webhooks.
 
     Lines that your key has no right to read are marked as not covered.
 
@@ -109,10 +147,13 @@ async def status(options: Options) -> int | None:
 
     async with connected(options) as client:
         found = await asyncio.gather(*(summarise(name, client) for name in _LINES))
-    lines = {"server": options.server} | {name: one.text for name, one in zip(_LINES, found, strict=True)}
+    capacities = found[0].capacities
+    lines = {"server": options.server, "cluster": found[0].text, **_capacity_lines(capacities)}
+    lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
     problems = [problem for one in found for problem in one.problems]
     if options.as_json:
-        output.document({**lines, "problems": problems})
+        documents = {name: capacity_json(one) for name, one in capacities.items()}
+        output.document({**lines, "capacity": documents, "problems": problems})
     else:
         output.facts(lines.items())
         for problem in problems:

@@ -93,6 +93,7 @@ class Archiver:
         self._threads = Threads(offload)
         self._offload = offload  # for reads of calls: `Threads` takes a cancelled call for the store's end
         self.counters = Counters()
+        self.reader_memory = ReaderMemory(footers_bytes)
         pinned = PinnedFiles()
         shared = Shared(
             store,
@@ -100,7 +101,7 @@ class Archiver:
             self._threads,
             DiskReserve(store.wal.segment_bytes),
             pinned,
-            ReaderMemory(footers_bytes),
+            self.reader_memory,
             self.counters,
         )
         self.archives = Archives(shared, disk, has_home=home is not None, report=report)

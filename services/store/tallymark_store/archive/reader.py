@@ -110,10 +110,18 @@ class ReaderMemory:
     def __init__(self, footers_bytes: int | None = None) -> None:
         self.files = CacheBudget(FILES_MAX)
         self.indexes = CacheBudget(INDEXES_MAX_BYTES)
-        self.footers = CacheBudget(
-            FOOTERS_MAX_BYTES if footers_bytes is None else min(footers_bytes, FOOTERS_MAX_BYTES)
-        )
-        self.decoded = CacheBudget(self.footers.size_max // 8)
+        self.footers, self.decoded = CacheBudget(0), CacheBudget(0)
+        self.use_budget(footers_bytes)
+
+    def use_budget(self, footers_bytes: int | None) -> None:
+        """Go by another budget. The caches shrink when they next take an entry."""
+        size_max = FOOTERS_MAX_BYTES if footers_bytes is None else min(footers_bytes, FOOTERS_MAX_BYTES)
+        self.footers.size_max, self.decoded.size_max = size_max, size_max // 8
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the cached indexes, footers and row groups."""
+        return self.indexes.size + self.footers.size + self.decoded.size
 
 
 class Generation:

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 import msgspec
 
+from tallymark_protocol.errors import InvalidRequestError, Reason, outcome_text
 from tallymark_protocol.messages import AuditEntry
 from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import encode_event_id
@@ -86,7 +87,16 @@ class AuditedChanges:
         now_ns: int,
         at_ns: int = 0,
     ) -> None:
-        """Write a change that was decided at `now_ns`, behind its entry. `at_ns` as in `append_ledger_change`."""
+        """Write a change that was decided at `now_ns`, behind its entry. `at_ns` as in `append_ledger_change`.
+
+        Raises:
+            InvalidRequestError: the account is new, and the store's memory is nearly full.
+        """
+        restrictions, account = partition.restrictions, _account_of(change)
+        if restrictions is not None and account is not None and restrictions.refuses_account(account):
+            raise InvalidRequestError(
+                outcome_text(Reason.MEMORY_FULL), details={"reason": int(Reason.MEMORY_FULL)}
+            )
         frozen = []
         if isinstance(change, SubscriptionChanges) and (
             frozen := plans_to_freeze(partition.fold, partition.judged.ledger, change)

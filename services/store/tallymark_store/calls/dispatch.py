@@ -131,7 +131,7 @@ class Calls:
         if isinstance(call, StoreCorrections):
             return await self._corrections.answer(call)
         if isinstance(call, StoreStatus):
-            return self._status.status()
+            return await self._status.status()
         if isinstance(call, StoreDigest):
             return await self._status.digest(call)
         if isinstance(call, StoreEndRestore):

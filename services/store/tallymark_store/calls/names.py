@@ -97,7 +97,9 @@ class NameCalls:
                     unregistered.append(position)
                 # An erased account's name gets its number and isn't registered: the judge refuses the events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
-                    if len(known) + len(fresh) < self._names_max:
+                    if partition.restrictions is not None and not known.ever_had(found):
+                        refused[position] = int(Reason.MEMORY_FULL)
+                    elif len(known) + len(fresh) < self._names_max:
                         fresh[found] = name
                     else:
                         refused[position] = int(Reason.TOO_MANY_ACCOUNTS)

@@ -10,8 +10,8 @@ import msgspec
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest
 from tallymark_runtime.cluster.assignments import NO_LEADER
-from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.calls.reads import refuse_damaged
+from tallymark_store.capacity.watch import CapacityWatch
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.logged_runs import replay
@@ -31,7 +31,7 @@ class StatusCalls:
         store: whose copies.
         checkpointer: has counted the checkpoints.
         pins: keep a partition's log while it is counted again.
-        disk: the store's.
+        capacity: measures memory and disk.
         node_id: of this store.
         offload: runs what takes long.
     """
@@ -41,7 +41,7 @@ class StatusCalls:
         store: Store,
         checkpointer: Checkpointer,
         pins: Pins,
-        disk: Disk,
+        capacity: CapacityWatch,
         *,
         node_id: str,
         offload: Offload,
@@ -49,13 +49,13 @@ class StatusCalls:
         self._store = store
         self._checkpointer = checkpointer
         self._pins = pins
-        self._disk = disk
+        self._capacity = capacity
         self._node_id = node_id
         self._offload = offload
 
-    def status(self) -> StatusResult:
+    async def status(self) -> StatusResult:
         """Return how each copy stands."""
-        store = self._store
+        store, capacity = self._store, await self._capacity.measured()
         held = [
             (number, partition)
             for number, partition in sorted(store.partitions.items())
@@ -72,19 +72,13 @@ class StatusCalls:
                 "cells": sum(p.fold.state.cell_count for _, p in held),
                 "fold_bytes": sum(p.fold.memory_bytes() for _, p in held),
                 "checkpoints": self._checkpointer.count,
-                "free_bytes": self._free_bytes(),
+                "free_bytes": self._capacity.free_bytes,
                 "queued_bytes": store.backlog_bytes + store.wal.buffer_bytes,
                 "syncs": store.wal.sync_ns.count,
                 "sync_ns": store.wal.sync_ns.total,
             },
+            capacity=capacity,
         )
-
-    def _free_bytes(self) -> int:
-        """Return the room on the disk; -1 where a failing disk doesn't say."""
-        try:
-            return self._disk.free_bytes()
-        except DiskError:
-            return -1
 
     def _partition_status(self, number: int, partition: Partition, digest: str = "") -> PartitionStatus:
         replica = self._store.replicas.get(number)

@@ -43,7 +43,6 @@ RETRY_S = 10.0  # after the disk has refused
 SPILL_TO = 0.8  # of the budget
 HOT_ALERTS = 1 << 16  # the newest records of a partition stay in memory, if they fit
 _CELLS_LEAST = 0.25  # of the budget: so much stays for cells, whatever sets and files take
-_EASED = 0.95  # of the memory for what can't spill: below that, events are taken again
 GROWTH = 1.05  # cells that can't spill are tried again when they take so much more
 WAITS_MAX = 240  # or after so many turns: some of them may be of periods that have ended
 SLICE_ROWS = 1 << 15  # are looked at between two turns of the loop
@@ -63,8 +62,6 @@ class Spilling:
         offload: runs what waits for the disk.
         on_damage: told that a partition's file is damaged.
         reserve_bytes: of the disk, that are left to others.
-        resident_bytes_max: memory for what can't spill, such as sets of open periods; None: no bound.
-        on_crowded: told why no more events can be taken, when that memory is full; "" when it isn't any more.
 
     Attributes:
         merger: merges the files.
@@ -84,8 +81,6 @@ class Spilling:
         offload: Offload,
         on_damage: Callable[[Partition, DamagedError], None],
         reserve_bytes: int = 0,
-        resident_bytes_max: int | None = None,
-        on_crowded: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.spilled_units = self.spilled_alerts = 0
         self._writer = SpillWriter(
@@ -96,9 +91,6 @@ class Spilling:
         self._budget_bytes = budget_bytes
         self._alert_budget_bytes = alert_budget_bytes
         self._on_damage = on_damage
-        self._resident_bytes_max = resident_bytes_max
-        self._on_crowded = on_crowded
-        self._is_crowded = False
         self._stuck_bytes = 0  # more than the budget, which the last turn could not spill
         self._waits = 0  # turns that have left them where they are
         self._is_short = False  # whether a partition has too many files for more
@@ -107,7 +99,6 @@ class Spilling:
         """Keep within the budget for ever."""
         while True:
             await pace.pause(POLL_S, self.spilled_units + self.spilled_alerts + self.merger.count)
-            self.check_resident()
             has_failed = False
             for step in (self.relieve, self.relieve_alerts, self._merge):  # a failure stops no other step
                 try:
@@ -133,24 +124,9 @@ class Spilling:
         else:
             _log.info("partition %d: nothing is spilled: %s", partition.partition, error)
 
-    def check_resident(self) -> None:
-        """See whether sets and dimension values, which can't spill, take more memory than there is for them."""
-        most = self._resident_bytes_max
-        if most is None:
-            return
-        taken = sum(partition.fold.resident_bytes() for partition in self._served())
-        if self._is_crowded:
-            most = int(most * _EASED)
-        if (taken > most) == self._is_crowded:
-            return
-        self._is_crowded = not self._is_crowded
-        why = (
-            f"there is no memory for more events: sets of open periods and dimension values use {taken:,} bytes, more "
-            f"than memory_bytes allows; raise it, and restart the store"
-        )
-        if self._is_crowded:
-            _log.error("%s", why)
-        self._on_crowded(why if self._is_crowded else "")
+    def use_budgets(self, cell_bytes: int, alert_bytes: int) -> None:
+        """Go by other budgets: they shrink as the state grows that can't spill."""
+        self._budget_bytes, self._alert_budget_bytes = cell_bytes, alert_bytes
 
     async def _each(self, work: Callable[[Partition], Awaitable[None]]) -> None:
         """Do something for each partition; a disk that refuses for one is told after the others had their turn."""

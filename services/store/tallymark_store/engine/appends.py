@@ -34,9 +34,9 @@ from tallymark_framing.write_turns import turn_of
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import PAYLOAD_HEADER_BYTES
 from tallymark_protocol.chunks.payload import C_EVENTS, COLUMNS, OK, explain, metric_codes
+from tallymark_protocol.chunks.single_events import account_numbers
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.errors import (
-    BackpressureError,
     ErrorCode,
     Reason,
     RemoteProtocolError,
@@ -48,7 +48,7 @@ from tallymark_protocol.messages import Appended, AppendHeader, FrameType
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.monitoring.instruments import count_in
-from tallymark_store.engine.own_appends import with_new_usage
+from tallymark_store.engine.own_appends import OwnAppend, with_new_usage
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import FEATURES, version_for
 from tallymark_store.fold.schemas import PayloadMetrics
@@ -57,6 +57,7 @@ from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.derived_events import count_again
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array, as_columns
+from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
 from tallymark_store.partition.takes import chains_of, stale_chains
 from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta
@@ -75,7 +76,6 @@ _EVENT_RECORD = int(RecordKind.EVENTS)
 _TAKES = int(FrameType.APPEND_TAKES)
 _LOOK_UPS = int(FrameType.APPEND_LOOK_UPS)
 _REPEAT = int(Reason.REPEAT)
-_CROWDED_RETRY_MS = 1_000  # memory comes back with the end of a billing period, or with more of it: not soon
 _DEPOSED = WireError(
     int(ErrorCode.NOT_LEADER),
     True,
@@ -124,6 +124,22 @@ class _Placed(NamedTuple):
     columns: Ints
     metrics: PayloadMetrics
     second: list[tuple[int, str]]  # see `SecondMetrics.of`
+
+
+def _without_memory(
+    request: AppendRequest, partition: Partition, placed: _Placed, now_ns: int
+) -> Mask | None:
+    """Return the events that a partition's restrictions refuse; None if there is none."""
+    restrictions, judged = partition.restrictions, partition.judged
+    if restrictions is None:
+        return None
+    if isinstance(request, OwnAppend) and not request.is_restricted:
+        restrictions.admit(account_numbers(placed.data, placed.columns))
+        return None
+    refused = restrictions.refused_events(
+        partition.fold, judged.schemas, placed[:2], placed.metrics.slots, placed.second, judged.stamp(now_ns)
+    )
+    return refused if refused.any() else None
 
 
 class Appends:
@@ -257,8 +273,8 @@ class Appends:
         Without `placed`, only a payload whose chunks and events are all new is judged. Return False for another one, with
         nothing changed. `at_ns` is for `append_at`.
         """
-        if self._store.crowded:
-            raise BackpressureError(self._store.crowded, details={"retry_after_ms": _CROWDED_RETRY_MS})
+        if placed is None and partition.restrictions is not None:
+            return False
         number = partition.partition
         header, payload = request.header, request.payload
         # Judging first and finding no room then would mean to take every id out of the index again.
@@ -343,6 +359,7 @@ class Appends:
             now_ns,
             functools.partial(self._read_verdicts, partition.partition),
             takes=request.kind == _TAKES,
+            without_memory=_without_memory(request, partition, placed, now_ns),
         )
         if placed.second and prepared.item is not None:
             # The record's payload, not the request's: the judge leaves out what events of erased accounts say.

@@ -32,10 +32,16 @@ if TYPE_CHECKING:
 
 
 async def append_own(
-    store: Store, number: int, payload: Bytes | bytes, kind: int = int(FrameType.APPEND)
+    store: Store,
+    number: int,
+    payload: Bytes | bytes,
+    kind: int = int(FrameType.APPEND),
+    *,
+    is_restricted: bool = False,
 ) -> Appended:
-    """Store a partition's payload as if a gateway had sent it. Raises as the leader answers."""
-    request = _OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
+    """Store a partition's payload as if a gateway had sent it. `is_restricted` as in `OwnAppend`. Raises as the leader answers."""
+    request = OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
+    request.is_restricted = is_restricted
     store.appends.take(request)
     return await request.future
 
@@ -49,7 +55,9 @@ class OwnEvents:
         self._producer = 0  # drawn at the first use
         self._sequence = 0
 
-    async def store(self, partition: Partition, events: Sequence[Event]) -> dict[int, Reason]:
+    async def store(
+        self, partition: Partition, events: Sequence[Event], *, is_restricted: bool = False
+    ) -> dict[int, Reason]:
         """Store events of one account in one record, or none of them if one is rejected. Return by index why events were not stored.
 
         Raises:
@@ -57,7 +65,7 @@ class OwnEvents:
             UnavailableError, BackpressureError: as the leader answers.
         """
         payload = self._payload(events, partition.judged.stamp(self._store.clock.now_ns()))
-        answer = await append_own(self._store, partition.partition, payload)
+        answer = await append_own(self._store, partition.partition, payload, is_restricted=is_restricted)
         if answer.chunks is None:
             return {}
         (outcome,) = answer.chunks
@@ -69,7 +77,7 @@ class OwnEvents:
         """Write an event as `Appends.append_at` does. The caller waits for the commit. Raises as `store`."""
         payload = self._payload([event], now_ns)
         header = AppendHeader(partition.partition, int(google_crc32c.value(payload)), True)
-        request = _OwnAppend(int(FrameType.APPEND), header, payload)
+        request = OwnAppend(int(FrameType.APPEND), header, payload)
         request.future.cancel()  # nobody awaits the answer
         self._store.appends.append_at(request, now_ns)
 
@@ -101,8 +109,14 @@ async def with_new_usage(
     return answer
 
 
-class _OwnAppend:
-    """An append that the leader asks itself for."""
+class OwnAppend:
+    """An append that the leader asks itself for.
+
+    Attributes:
+        is_restricted: whether full memory may refuse its events. It doesn't refuse a correction, which could not be finished then.
+    """
+
+    is_restricted = False
 
     def __init__(self, kind: int, header: AppendHeader, payload: Bytes | bytes) -> None:
         self.kind = kind

@@ -71,6 +71,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
     recovery_threads: int = 1  # load partitions side by side
     hosts_coordinator: bool = False  # whether the coordinator's state lies in the same data directory
+    # Returns the memory that the process or its container uses, and the memory that there is; 0: not known. It reads files.
+    machine_memory: Callable[[], tuple[int, int]] = lambda: (0, 0)
     moving: Moving = STAYING  # says when the cluster is closed for a move
 
     def new_id(self) -> str:

@@ -119,7 +119,6 @@ class Store:
         self.moving = ports.moving
         # By partition: how often a leadership, or a copy, has ended here.
         self.generations: dict[int, int] = {}
-        self.crowded = ""  # why no events are taken, as there is no memory for them; "" while they are
         self.counters = StoreCounters()
         self._histories = data.histories
         self._offload = ports.offload
@@ -217,10 +216,6 @@ class Store:
                 self.control_records.append_rules(partition, RaiseVersion(HISTORIES))
             self.control_records.append_rules(partition, change)
         partition.history_due = False
-
-    def refuse_events(self, why: str) -> None:
-        """Take no events for this reason, or take them again where `why` is ""."""
-        self.crowded = why
 
     def refuse(self, partition: Partition, error: DamagedError) -> None:
         """Refuse a partition in which a read has found damage; its copy counts for nothing, also after a restart.

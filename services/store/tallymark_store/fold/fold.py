@@ -392,10 +392,6 @@ class Fold:
 
     # ------------------------------------------------------------ memory
 
-    def resident_bytes(self) -> int:
-        """Bytes of the totals that can't leave memory: sets that never spill, and values of dimensions."""
-        return self.state.set_bytes() + self.dimensions.memory_bytes
-
     def memory_bytes(self) -> int:
         """Return the bytes of memory that the totals use."""
         return (

@@ -65,6 +65,11 @@ class Reservations:
     def __bool__(self) -> bool:
         return self._count > 0
 
+    @property
+    def memory_bytes(self) -> int:
+        """About the memory of the reservations."""
+        return 400 * len(self._held) + 300 * self._count
+
     def total(self, account: int, place: int, now_ns: int) -> int:
         """Return how much an account has reserved of a feature."""
         held = self._held.get((account, place))

@@ -48,11 +48,19 @@ class Subscriptions:
         # By uncommitted records: offset, account, former timelines, former facts.
         self._replaced: list[tuple[int, int, Timelines, _Facts | None]] = []
         self.capped: set[int] = set()
+        # Of phases and facts; those that were taken back still count.
+        self._entry_count = sum(len(phases) for own in stored.timelines.values() for phases in own.values())
+        self._entry_count += sum(len(facts) for own in stored.facts.values() for facts in own.values())
         for offset, record in stored.plans:
             self.add_plan(record, offset)
         for timelines in stored.timelines.values():
             for timeline in timelines.values():
                 self._note_caps(timeline)
+
+    @property
+    def memory_bytes(self) -> int:
+        """About the memory of the timelines and facts."""
+        return 700 * len(self._timelines) + 300 * self._entry_count
 
     def _note_caps(self, phases: Timeline) -> None:
         self.capped.update(uid for phase in phases for uid, one in phase.overrides.items() if one.caps)
@@ -97,6 +105,7 @@ class Subscriptions:
             known = self.facts_of(change.account, change.group)
             self._facts[change.account] = {**(facts or {}), change.group: [*known, *change.facts]}
         timeline = change.applied_to(former.get(change.group, ()))
+        self._entry_count += len(change.facts) + len(timeline) - len(former.get(change.group, ()))
         self._timelines[change.account] = {**former, change.group: timeline}
 
     def settle(self, end_offset: int) -> None:

@@ -203,6 +203,12 @@ class Tables:
         """The memory of the postings, and of the rows that are saved for a rollback."""
         return sum(self._used(counter).nbytes for counter in self._lists)
 
+    @property
+    def grant_bytes(self) -> int:
+        """About the memory of the grants, their annexes, their index and their tranches."""
+        rows = self.grants.nbytes + self.annexes.nbytes
+        return rows + self._index.memory_bytes + 250 * len(self.tranches.rows)
+
     def _used(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
 

@@ -4,8 +4,8 @@
 other payloads; read it from top to bottom. Chunks are checked first: a chunk that is already in the log gets its original response
 (`repeats`). Events of erased accounts are refused (`late_events`), and changes of amounts are moved out of sealed periods
 (`sealed_changes`). Each event of a new chunk is then checked against its own fields and its metric's schema, then by its event id,
-and last by whether its period is sealed. A resent event is therefore reported as a duplicate even if its period was sealed in the
-meantime. The order of the checks is part of the contract: a reason is reported only if all earlier checks passed.
+and last by whether its period is sealed or the store has no memory for it (`restrictions`). A resent event is therefore reported as a
+duplicate even if its period was sealed in the meantime. The order of the checks is part of the contract: a reason is reported only if all earlier checks passed.
 
 A response may depend on an earlier event (a retried chunk, a duplicate). It then names the offset below which everything must be
 committed before the response is sent.
@@ -52,6 +52,7 @@ from tallymark_store.partition.prepared import (
     as_columns,
     exceptions_of,
 )
+from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.takes import Room, answer_with_rooms, judge_grants, judge_takes, lone_room
 from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.format import pack_batch_prefix
@@ -67,6 +68,7 @@ _MOMENT: Final = struct.Struct("<5q")  # `tm_moment` in the core
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
 _ACCOUNT_ERASED = int(Reason.ACCOUNT_ERASED)
+_MEMORY_FULL = int(Reason.MEMORY_FULL)
 
 # The words of a chunk table's entry that the producer windows judge by: producer, sequence, checksum | count << 32, and
 # when it was first sent. An entry is five words; the fifth has flags (see `layout`).
@@ -171,6 +173,7 @@ def prepare(
     *,
     takes: bool = False,
     stores: bool = True,
+    without_memory: Mask | None = None,
 ) -> Prepared:
     """Judge a validated payload, and make its record and its answer.
 
@@ -188,6 +191,7 @@ def prepare(
         read_verdicts: reads the verdicts of the record at a base offset from the log.
         takes: whether events are stored only if their features have enough left.
         stores: whether the record is for the log. If not, nothing is remembered, and only the answer counts.
+        without_memory: by event, whether the store has no memory for it; None: it has memory for all.
     """
     erased = partition.judged.erased
     late = late_events.withheld(erased, payload, columns) if erased.end else None
@@ -205,7 +209,7 @@ def prepare(
         moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns)
         if moved is not None:
             payload, columns, checksum = moved
-    if takes and n == 1 and stores and late is None:
+    if takes and n == 1 and stores and late is None and without_memory is None:
         room = lone_room(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
         if room is not None:
             fresh = prepare_fresh(partition, index, payload.tobytes(), checksum, now_ns, room)
@@ -228,7 +232,7 @@ def prepare(
     rooms: list[Room] = []
     if takes:
         originals, stored, rooms = _judge_takes(
-            partition, index, payload, columns, slots, append_ns, verdicts
+            partition, index, payload, columns, slots, append_ns, verdicts, without_memory
         )
     elif new:
 
@@ -236,7 +240,7 @@ def prepare(
             if has_grants:
                 judge_grants(ledger, payload, columns, partition.judged.schemas, slots, append_ns, found)
             return _judge_each_event(
-                partition, index, payload, columns, slots, append_ns, found, stores=stores
+                partition, index, payload, columns, slots, append_ns, found, without_memory, stores=stores
             )
 
         if standing_together := together.flagged(chunks, judged.verdicts):
@@ -376,6 +380,7 @@ def _judge_each_event(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
+    without_memory: Mask | None,
     *,
     stores: bool,
 ) -> tuple[Ints, int]:
@@ -383,31 +388,50 @@ def _judge_each_event(
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    if not schemas.has_grace and not has_ids:
+    barred = _barred(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    if barred is None and not has_ids:
         return NO_OFFSETS, stored
-    sealed: Bytes | None = None
-    if schemas.has_grace:
-        sealed = np.zeros(len(verdicts), dtype=np.uint8)
-        sealing_ns = partition.judged.rules.sealing_ns(append_ns)
-        billings = partition.judged.ledger.billings.native
-        core.sealed_events(
-            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, sealed
-        )
     originals = NO_OFFSETS
     if has_ids:
         ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
         if ids.known:
-            if sealed is not None:
-                ids.wants[(sealed != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
+            if barred is not None:
+                ids.wants[(barred != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
             floor = partition.judged.times.floor(index, append_ns)
             base = index.log_end
             original = _look_up(partition, ids, verdicts, base=base, floor=floor, stores=stores)
             if not stores:
                 _find_repeats(ids, verdicts, original, base)
             originals = original[original >= 0]
-    if sealed is not None:
-        verdicts[(sealed != 0) & (verdicts == _ACCEPTED)] = _PERIOD_SEALED
+    if barred is not None:
+        np.copyto(verdicts, barred, where=verdicts == _ACCEPTED)
     return originals, len(verdicts) - int(np.count_nonzero(verdicts))
+
+
+def _barred(
+    partition: Partition,
+    payload: Bytes,
+    columns: Ints,
+    slots: Ints,
+    append_ns: int,
+    verdicts: Bytes,
+    without_memory: Mask | None,
+) -> Bytes | None:
+    """Return by event the verdict of a sealed period or of full memory, else 0; None where neither can apply."""
+    schemas = partition.judged.schemas
+    if not schemas.has_grace and without_memory is None:
+        return None
+    barred = np.zeros(len(verdicts), dtype=np.uint8)
+    if schemas.has_grace:
+        sealing_ns = partition.judged.rules.sealing_ns(append_ns)
+        billings = partition.judged.ledger.billings.native
+        core.sealed_events(
+            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, barred
+        )
+        barred *= _PERIOD_SEALED
+    if without_memory is not None:
+        barred[without_memory & (barred == 0)] = _MEMORY_FULL
+    return barred
 
 
 def _judge_takes(
@@ -418,6 +442,7 @@ def _judge_takes(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
+    without_memory: Mask | None,
 ) -> tuple[Ints, int, list[Room]]:
     """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
 
@@ -427,14 +452,9 @@ def _judge_takes(
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    if schemas.has_grace:
-        sealed = np.zeros(n, dtype=np.uint8)
-        sealing_ns = partition.judged.rules.sealing_ns(append_ns)
-        billings = partition.judged.ledger.billings.native
-        core.sealed_events(
-            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, sealed
-        )
-        verdicts[(sealed != 0) & (verdicts == _ACCEPTED)] = _PERIOD_SEALED
+    barred = _barred(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    if barred is not None:
+        np.copyto(verdicts, barred, where=verdicts == _ACCEPTED)
     if columns[C_ID_ENCODING] != PLAIN:
         rooms = judge_takes(
             ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n, partition.refusals

@@ -62,6 +62,11 @@ class Outcomes:
         self._waiting: deque[_RecordOutcomes] = deque()
         self._folded_bytes = self._waiting_bytes = 0
 
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the verdicts."""
+        return self._folded_bytes + self._waiting_bytes
+
     def note(self, base: int, append_ns: int, verdicts: Bytes | None, originals: Ints | None) -> None:
         """Keep a record's verdicts; None: all its events are accepted."""
         if verdicts is None:

@@ -31,6 +31,7 @@ from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals
+from tallymark_store.partition.restrictions import Restrictions
 from tallymark_store.wal import PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import BatchView, parse_batch
 
@@ -74,6 +75,7 @@ class Partition:
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
         self.refusals = Refusals()
+        self.restrictions: Restrictions | None = None  # while the store's memory is nearly full
         self.frozen_end = 0  # the offset behind the last record that has frozen plan lines
         self._led_since_ns = _NEVER  # when it began to take appends, by the leader's clock
 
@@ -150,6 +152,7 @@ class Partition:
         Committed records are judged again as they are folded; the others are the next leader's to keep or to discard.
         """
         self.judged.take_back(self.fold, self.index)
+        self.restrictions = None
         self.schemas_stale = False
         self.epoch = 0
         self.epoch_due = False

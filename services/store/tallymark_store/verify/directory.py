@@ -35,7 +35,9 @@ from tallymark_store.wal.recovery import MixedLogError, Recovery
 
 _CLUSTER_FILE = "CLUSTER"
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
-_OWN = frozenset({REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", "COORDINATOR", reserved.NAME})
+_OWN = frozenset(
+    {REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", "COORDINATOR", reserved.NAME, "CAPACITY", "CAPACITY.new"}
+)
 _SCRATCH_LOG = WalConfig(segment_bytes=1 << 20)  # of the segment that opening a log may begin, in memory
 
 

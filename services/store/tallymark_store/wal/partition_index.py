@@ -68,6 +68,11 @@ class PartitionIndex:
         self._last = 0
         self._use(np.empty((len(_COLUMNS), _ROWS_MIN), np.int64))
 
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the rows, with their room for growth."""
+        return self._columns.nbytes
+
     def _use(self, columns: IntArray) -> None:
         self._columns = columns
         self._bases = columns[0]

@@ -666,22 +666,6 @@ async def test_the_error_names_the_rotten_file_when_a_read_folds_the_next_record
         await alone.count("a", 1)
 
 
-async def test_no_events_are_taken_while_sets_and_dimensions_take_all_memory(alone: Cluster) -> None:
-    """Sets and dimension values can't spill. Reads go on, and so do writes once there is room."""
-    node = alone.nodes["a"]
-    assert node.spilling is not None
-    node.spilling._resident_bytes_max = 0
-    await alone.until(lambda: node.store.crowded)
-    refusal = await alone.append("a", [event(1, "sum", value=1)], (9, 1))
-    assert (refusal.code, refusal.retriable) == (ErrorCode.OVERLOADED, True)
-    assert "memory_bytes" in refusal.message
-    assert await alone.count("a", 1) == 120 * 3
-    node.spilling._resident_bytes_max = 2**30
-    await alone.until(lambda: not node.store.crowded)
-    assert (await alone.append_anywhere([event(1, "sum", value=1)], (9, 1))).base_offset > 0
-    assert await alone.count("a", 1) == 120 * 3 + 1
-
-
 def test_the_setting_is_a_budget() -> None:
     """Half of the setting is for cells. By default there is no bound, and 0 stands for half of the machine's memory."""
     assert cells_of(-1) is None

@@ -99,12 +99,14 @@ class Levels:
                 events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
             if latest is None:  # the period may have been sealed during the reads
                 self._life_of(partition, metric, account, call.time_ns)
-            refused = await self._own.store(partition, events)
+            refused = await self._own.store(partition, events, is_restricted=True)
             if len(refused) < len(events):
                 return change
             for reason in refused.values():
                 if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
-                    raise InvalidRequestError(f"the level can't be set: {outcome_text(reason)}")
+                    raise InvalidRequestError(
+                        f"the level can't be set: {outcome_text(reason)}", details={"reason": int(reason)}
+                    )
         raise UnavailableError(f"concurrent calls keep setting the same level of {code!r}: try again")
 
     async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:

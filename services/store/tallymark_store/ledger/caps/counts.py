@@ -110,6 +110,11 @@ class Counts:
         """The values of the counts, each after two bytes with its length."""
         return self._texts.array[: self.state[CapState.TEXT_BYTES]]
 
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the counts, their values and their index."""
+        return self.rows.nbytes + self.texts.nbytes + self._index.memory_bytes
+
     def value_of(self, row: int) -> str | None:
         """Return the value of the dimension that a count is for; None for any other count."""
         place, texts = int(self.rows["text"][row]), self._texts.array

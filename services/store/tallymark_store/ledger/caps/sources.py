@@ -113,6 +113,13 @@ class AccountCaps:
         self._undo: list[_Former] = []
 
     @property
+    def memory_bytes(self) -> int:
+        """About the memory of the caps, their labels and their histories."""
+        return 700 * (len(self.by_account) + len(self._customer_labels) + len(self._histories)) + 200 * len(
+            self._labels
+        )
+
+    @property
     def has_labels(self) -> bool:
         """Whether some cap has raised an alert."""
         return bool(self._labels or self._customer_labels)

@@ -4,6 +4,7 @@
 # This file has been @generated
 
 __all__ = (
+    "Capacity",
     "ChangeResponse",
     "ClusterBase",
     "ClusterStub",
@@ -15,6 +16,7 @@ __all__ = (
     "RecoverRequest",
     "RecoverResponse",
     "ReplaceRequest",
+    "ResourceUse",
     "StatusRequest",
     "StatusResponse",
     "Store",
@@ -36,6 +38,34 @@ if TYPE_CHECKING:
 
 _COMPILER_VERSION = "0.10.1"
 betterproto2.check_compiler_version(_COMPILER_VERSION)
+
+
+@dataclass(eq=False, repr=False)
+class Capacity(betterproto2.Message):
+    """
+    A store's memory and disk.
+    """
+
+    memory: "ResourceUse | None" = betterproto2.field(1, betterproto2.TYPE_MESSAGE, optional=True)
+
+    disk: "ResourceUse | None" = betterproto2.field(2, betterproto2.TYPE_MESSAGE, optional=True)
+
+    is_refusing: "bool" = betterproto2.field(3, betterproto2.TYPE_BOOL)
+    """
+    whether new accounts and values are refused
+    """
+
+    warnings: "dict[str, str]" = betterproto2.field(
+        4,
+        betterproto2.TYPE_MAP,
+        map_meta=betterproto2.map_meta(betterproto2.TYPE_STRING, betterproto2.TYPE_STRING),
+    )
+    """
+    by cause
+    """
+
+
+default_message_pool.register_message("tallymark.cluster.v1", "Capacity", Capacity)
 
 
 @dataclass(eq=False, repr=False)
@@ -166,6 +196,32 @@ default_message_pool.register_message("tallymark.cluster.v1", "ReplaceRequest", 
 
 
 @dataclass(eq=False, repr=False)
+class ResourceUse(betterproto2.Message):
+    used_bytes: "int" = betterproto2.field(1, betterproto2.TYPE_INT64)
+    """
+    of memory: by the state that can't spill
+    """
+
+    limit_bytes: "int" = betterproto2.field(2, betterproto2.TYPE_INT64)
+    """
+    0: not known
+    """
+
+    kinds: "dict[str, int]" = betterproto2.field(
+        3,
+        betterproto2.TYPE_MAP,
+        map_meta=betterproto2.map_meta(betterproto2.TYPE_STRING, betterproto2.TYPE_INT64),
+    )
+
+    daily_growth_bytes: "int | None" = betterproto2.field(4, betterproto2.TYPE_INT64, optional=True)
+
+    days_left: "int | None" = betterproto2.field(5, betterproto2.TYPE_INT64, optional=True)
+
+
+default_message_pool.register_message("tallymark.cluster.v1", "ResourceUse", ResourceUse)
+
+
+@dataclass(eq=False, repr=False)
 class StatusRequest(betterproto2.Message):
     pass
 
@@ -243,6 +299,11 @@ class Store(betterproto2.Message):
     sync_ns: "int" = betterproto2.field(15, betterproto2.TYPE_INT64)
     """
     that these syncs took
+    """
+
+    capacity: "Capacity | None" = betterproto2.field(16, betterproto2.TYPE_MESSAGE, optional=True)
+    """
+    absent if the store hasn't reported it
     """
 
 

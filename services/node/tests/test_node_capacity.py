@@ -1,0 +1,274 @@
+"""A server whose memory or disk runs out: what it says, what it refuses, and what goes on."""
+
+import asyncio
+import datetime as dt
+import json
+import urllib.error
+import urllib.request
+
+import pytest
+from click.testing import CliRunner
+
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    Cap,
+    DimensionFilter,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+    MetricSchema,
+    PeriodType,
+    Plan,
+    Reason,
+)
+from tallymark_ingest import cluster_grpc
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_node.main import cli
+from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, ClusterInfo, ClusterStatus
+from tallymark_runtime.generated.tallymark.cluster.v1 import Store as GrpcStore
+from tallymark_store import memory_budget
+from tallymark_store.capacity import samples
+
+pytestmark = pytest.mark.ci
+
+FULL = Reason.MEMORY_FULL
+KNOWN, NEW = {"member": "ann", "model": "small"}, {"member": "new", "model": "small"}
+
+
+class Site:
+    """A server whose clock starts on 2041-05-01."""
+
+    def __init__(self, folder):
+        self.folder, self.reports = folder, []
+
+    async def start(self, memory_bytes=2**30):
+        settings = Settings(
+            port=0,
+            api_port=0,
+            data_dir=str(self.folder),
+            partition_count=1,
+            test_clock="2041-05-01",
+            memory_bytes=memory_bytes,
+        )
+        self._running = dev.running(settings, self.reports.append)
+        self.node = await self._running.__aenter__()
+        self.client = await AsyncClient(self.node.address).connect()
+        self.watch, self.partition = self.node._store.capacity, self.node._store.store.partitions[0]
+
+    async def stop(self):
+        await self.client.close()
+        await self._running.__aexit__(None, None, None)
+
+    async def fill(self, share):
+        """Lower the limit until the state takes a share of it."""
+        await self.node._store.store.wait_applied(self.partition)
+        self.watch.limit_bytes = int(self.watch.capacity().memory.used_bytes / share)
+        await self.watch.check()
+        await self.wait_restricted()
+
+    async def wait_restricted(self):
+        async with asyncio.timeout(30):
+            while self.watch.refused and not self.partition.restrictions.knows_accounts:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+
+    async def reasons(self, *events):
+        """Return why each event is refused; None for a stored one."""
+        refused = {one.index: one.reason for one in (await self.client.ingest(list(events))).rejected}
+        return [refused.get(index) for index in range(len(events))]
+
+    async def http(self, path, body=None):
+        def ask():
+            data = None if body is None else json.dumps(body).encode()
+            url = f"http://{self.node.api_address}{path}"
+            try:
+                answer = urllib.request.urlopen(
+                    urllib.request.Request(url, data, {"Content-Type": "application/json"})
+                )
+            except urllib.error.HTTPError as error:
+                answer = error
+            with answer:
+                return json.load(answer)
+
+        return await asyncio.to_thread(ask)
+
+    async def command(self, *words):
+        return await asyncio.to_thread(CliRunner().invoke, cli, ["--server", self.node.address, *words])
+
+
+@pytest.fixture
+async def site(tmp_path):
+    found = Site(tmp_path / "data")
+    await found.start()
+    client, monthly = found.client, {"period_type": PeriodType.CALENDAR}
+    dimensions = [DimensionFilter(key="member"), DimensionFilter(key="model", values=["small", "large"])]
+    await client.metrics.create(
+        MetricSchema(code="tokens", agg_type=AggType.SUM, filters=dimensions, **monthly)
+    )
+    await client.metrics.create(MetricSchema(code="users", agg_type=AggType.COUNT_UNIQUE, **monthly))
+    await client.metrics.create(MetricSchema(code="disk", agg_type=AggType.TIME_AVERAGE, **monthly))
+    await client.features.create(Feature("ai", [Draw("tokens")], Allowance(1_000)))
+    await client.plans.create(Plan("pro", {"ai": Allowance(5_000)}))
+    await client.ingest([Event("acme", "tokens", 1, properties=KNOWN, id="first"), Event(7, "users", 1)])
+    yield found
+    await found.stop()
+
+
+async def test_only_new_accounts_and_values_are_refused(site):
+    """All other events of the same call are stored. With more memory, the refused events are stored once."""
+    await site.client.subscribe(8, "pro")
+    await site.fill(0.92)
+    events = [
+        Event("acme", "tokens", 1, properties=KNOWN),
+        Event("newco", "tokens", 1, properties=KNOWN, id="a"),
+        Event(9, "tokens", 1, properties=KNOWN, id="b"),
+        Event("acme", "tokens", 1, properties=NEW, id="c"),
+        Event(7, "tokens", 1, properties={"member": "ann", "model": "undeclared", "note": "any"}),
+        Event(8, "users", 2, properties=NEW),
+    ]
+    assert await site.reasons(*events) == [None, FULL, FULL, FULL, None, None]
+    assert [await site.reasons(event) for event in events[2:4]] == [[FULL]] * 2
+    assert "raise memory_bytes" in (await site.client.ingest(events[2])).rejected[0].message
+    assert (await site.client.ingest(Event("acme", "tokens", 1, properties=NEW, id="first"))).conflicts
+    await site.fill(0.5)
+    assert (await site.client.ingest(events[1:4])).n_stored == 3
+
+
+async def test_existing_accounts_go_on(site):
+    """They take, get grants, subscribe and are corrected, and their bills are closed, far beyond the limit."""
+    client = site.client
+    await site.fill(5)
+    assert (await client.take("acme", "tokens", 10, properties=KNOWN)).allowed
+    assert await client.grant(7, "ai", 50, id="gift")
+    await client.subscribe(7, "pro")
+    await client.set_level(7, "disk", 3)
+    await client.void("acme", "tokens", id="first", reason="a wrong event")
+    await client.advance_clock(to="2041-06-02")
+    await client.close_bills("2041-05")
+    bill = await client.bill("acme", "2041-05")
+    assert (bill.state, [line.total for line in bill.usage if line.metric_code == "tokens"]) == (
+        "closed",
+        [10],
+    )
+
+
+@pytest.mark.parametrize("account", ["newco", 9])
+async def test_no_call_makes_a_new_account(site, account):
+    """Each names the cause."""
+    client = site.client
+    await site.fill(0.92)
+    for call in (
+        lambda: client.subscribe(account, "pro"),
+        lambda: client.grant(account, "ai", 50, id="gift"),
+        lambda: client.take(account, "tokens", 1, properties=KNOWN),
+        lambda: client.reserve(account, "ai", 5).__aenter__(),
+        lambda: client.set_level(account, "disk", 3),
+        lambda: client.caps.set(account, "ai", Cap("daily", 5, "day")),
+        lambda: client.accounts.set_billing(account, day=15, time_zone="UTC"),
+    ):
+        with pytest.raises(InvalidRequestError, match="memory is nearly full") as refused:
+            await call()
+        assert refused.value.details["reason"] == FULL
+
+
+async def test_sets_that_fill_the_memory_take_no_new_values(site):
+    """Their known values are stored, as is all other usage but that with a new combination."""
+    await site.client.ingest([Event(7, "users", value) for value in range(3_000)])
+    await site.fill(1.1)
+    events = [Event(7, "users", 5), Event(7, "users", 5_000), Event(7, "tokens", 1, properties=KNOWN)]
+    events.append(Event(7, "tokens", 1, properties={"member": "ann", "model": "large"}))
+    assert await site.reasons(*events) == [None, FULL, None, FULL]
+
+
+async def test_an_account_whose_cells_are_all_in_files_exists(site):
+    """Its only event is months old."""
+    await site.client.advance_clock(to="2041-09-02")
+    await site.client.ingest(Event("acme", "tokens", 1))
+    await site.node._store.spilling.spill(site.partition, 1.0)
+    assert site.partition.fold.state.spilled_cell_count
+    await site.fill(0.92)
+    assert await site.reasons(Event(7, "users", 1), Event(6, "users", 1)) == [None, FULL]
+
+
+async def test_clients_keep_what_is_refused(site, tmp_path):
+    """HTTP calls the refusal curable, an outbox keeps the events, and released SDKs get a reason that they know."""
+    await site.fill(0.92)
+    sent = [{"account": account, "metric": "users", "value": 1} for account in ("newco", "acme", 9)]
+    problem = await site.http("/v1/events", sent)
+    assert (problem["stored"], [(one["code"], one["curable"]) for one in problem["events"]]) == (
+        1,
+        [("memory_full", True)] * 2,
+    )
+    refused, outbox = [], tmp_path / "outbox"
+    async with AsyncClient(site.node.address, outbox=outbox, on_refused=refused.append) as client:
+        for account in ("newco", "acme", 9):
+            client.track(Event(account, "tokens", 5, properties=KNOWN))
+    assert [(one.reason, one.is_kept) for one in refused] == [(FULL, True)] * 2
+    names = await site.client._call(AccountNumbers(["newco"], registers=True), AccountNumbersResult, 5)
+    (part,) = (await site.client.ingest(Event(9, "users", 1)))._parts
+    assert names.refused[0] == part.chunk.outcomes[0][0].reason == Reason.TOO_MANY_ACCOUNTS
+    await site.fill(0.5)
+    assert (await site.command("outbox", "resend", str(outbox))).exit_code == 0
+    assert [(await site.client.entitlement(one, "ai")).left for one in ("newco", "acme", 9)] == [
+        995,
+        994,
+        995,
+    ]
+
+
+async def test_a_load_with_refused_rows_is_not_applied(site, tmp_path):
+    """A load with known accounts and values is."""
+    await site.client.advance_clock(to="2041-05-02")
+    await site.fill(0.92)
+    for member, status in (("new", 1), ("ann", 0)):
+        file = tmp_path / f"{member}.csv"
+        rows = [f"acme,tokens,10,2041-05-01T00:30:00Z,{one},small\n" for one in ("ann", member)]
+        file.write_text("account,metric,value,time,member,model\n" + "".join(rows))
+        done = await site.command("ingest", str(file), "--load", member, "--apply", "--yes")
+        assert done.exit_code == status, done.output
+    assert (await site.client.entitlement("acme", "ai")).left == 979
+
+
+async def test_the_status_forecasts_over_restarts(site):
+    """The command, the HTTP API and the server's output say the same."""
+    assert "no forecast yet" in (await site.command("status")).output
+    for day in range(2, 7):
+        await site.client.ingest(
+            [Event(7, "tokens", 1, properties={"member": f"{day}-{n}"}) for n in range(2_000)]
+        )
+        await site.client.advance_clock(to=dt.datetime(2041, 5, day, 1, tzinfo=dt.UTC))
+    await site.stop()
+    await site.start()
+    await site.fill(0.5)
+    shown = await site.command("status", "--json")
+    ((name, found),) = json.loads(shown.stdout)["capacity"].items()
+    assert (shown.exit_code, list(found["warnings"])) == (1, ["memory_growth"])
+    assert 3 <= found["memory"]["days_left"] <= 6
+    warning = found["warnings"]["memory_growth"]
+    assert "mostly dimension values" in warning
+    assert json.loads(shown.stdout)["problems"] == [f"the store {name}: {warning}"]
+    assert (await site.http("/v1/cluster"))["stores"][0]["capacity"]["warnings"] == found["warnings"]
+    assert site.reports.count(warning) == 1
+    (store,) = (await site.client._call(ClusterStatus(), ClusterInfo, 5)).stores
+    sent = bytes(cluster_grpc._store(store))
+    assert GrpcStore.parse(sent).capacity.memory.days_left == found["memory"]["days_left"]
+
+
+async def test_an_upgrade_refuses_nothing_that_fitted(site, monkeypatch):
+    """The state exceeds the setting. Earlier releases wrote no samples; with them, the store has fitted before and refuses."""
+    monkeypatch.setattr(memory_budget, "UNSPILLABLE_LEAST_BYTES", 0)
+    await site.client.ingest([Event(number, "tokens", 1) for number in range(100, 3_000)])
+    await site.stop()
+    await site.start(memory_bytes=400_000)
+    await site.watch.check()
+    await site.wait_restricted()
+    assert await site.reasons(Event("newco", "users", 1), Event(9, "users", 1)) == [FULL, FULL]
+    await site.stop()
+    (site.folder / "store" / samples.NAME).unlink()
+    await site.start(memory_bytes=400_000)
+    await site.watch.check()
+    assert await site.reasons(Event("newco", "users", 1), Event(9, "users", 1)) == [None, None]
+    assert list(site.watch.capacity().warnings) == ["memory_setting"]

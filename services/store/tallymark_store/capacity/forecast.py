@@ -1,0 +1,66 @@
+"""Derives the lasting growth of a size from its daily samples. Pure.
+
+Two patterns are no growth. A **step**, such as one import, happens once. A **sawtooth** rises through each month, and falls when the
+month's state leaves memory. Medians ignore a step, and comparing each month with the one before ignores a sawtooth.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Final
+
+Series = Sequence[tuple[float, int]]  # the day and the bytes of each sample, the oldest first
+
+MONTH_DAYS: Final = 31
+_WEEK_DAYS: Final = 7
+_INTERVALS_MIN: Final = 3  # the fewest whose median ignores one
+_MONTHS_MAX: Final = 3
+
+
+def daily_growth(series: Series) -> float | None:
+    """Return the bytes by which a size grows in a day; None while there are too few samples."""
+    recent = _weekly_slope(series)
+    if recent is None:
+        return None
+    (first_day, first), (last_day, last) = series[0], series[-1]
+    months = min(int(last_day - first_day) // MONTH_DAYS - 1, _MONTHS_MAX)
+    if months < 2:
+        # One month's growth may be a step, so the growth must also show in the last week.
+        overall = _monthly_slopes(series, 1)[0] if months == 1 else (last - first) / (last_day - first_day)
+        return max(min(recent, overall), 0.0)
+    monthly = statistics.median_low(_monthly_slopes(series, months))
+    # Growth that has begun lately shows as a week that is steeper than the weeks of earlier months.
+    usual = max(_weekly_slope(_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35))
+    return max(monthly + max(recent - max(usual, monthly), 0.0), 0.0)
+
+
+def days_until(room_bytes: int, growth: float | None) -> int | None:
+    """Return the whole days for which some room lasts; None if nothing is known to grow."""
+    if room_bytes <= 0:
+        return 0
+    return math.floor(room_bytes / growth) if growth is not None and growth >= 1 else None
+
+
+def _weekly_slope(series: Series) -> float | None:
+    """Return the median of the last week's daily changes."""
+    if len(series) <= _INTERVALS_MIN:
+        return None
+    count = max(sum(day > series[-1][0] - _WEEK_DAYS + 0.5 for day, _ in series), _INTERVALS_MIN)
+    pairs = itertools.pairwise(series[-count - 1 :])
+    return statistics.median_low((after - before) / (end - start) for (start, before), (end, after) in pairs)
+
+
+def _monthly_slopes(series: Series, months: int) -> list[float]:
+    """Return the daily growth from each month's lowest size to the next one's, for the last months."""
+    lows = []
+    for back in range(months + 1):
+        earlier = _until(series, series[-1][0] - back * MONTH_DAYS)
+        lows.append(min(size for day, size in earlier if day > earlier[-1][0] - MONTH_DAYS))
+    return [(later - before) / MONTH_DAYS for later, before in itertools.pairwise(lows)]
+
+
+def _until(series: Series, last_day: float) -> Series:
+    return [sample for sample in series if sample[0] <= last_day]

@@ -1,0 +1,65 @@
+"""Finds all accounts that a partition has. A store does this only when it begins to refuse new accounts.
+
+Accounts with numbers are registered nowhere, so the search reads the period cells of all months, in threads.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from tallymark_core.layouts import Cell
+from tallymark_core.library import core
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.fold import Fold
+from tallymark_store.fold.cells import FREE, PERIOD
+from tallymark_store.fold.unit_files import SpilledFile
+from tallymark_store.fold.units import combos_of
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.restrictions import Accounts
+
+_RECORDS_AT_ONCE: Final = 1 << 18
+
+
+async def find_accounts(store: Store, partition: Partition, offload: Offload) -> Accounts:
+    """Return, in ascending order, the accounts with a name, an event or a ledger entry in the log as it is now.
+
+    Raises:
+        UnavailableError: the leadership has ended, or the replica is damaged.
+    """
+    await store.wait_committed(partition, partition.log_end)
+    async with store.folding.held(partition, fold_s=None) as run:
+        files, metrics = list(partition.fold.state.spilled.files), partition.fold.schemas.count
+        found = await run(partial(_in_memory, partition.fold, _without_cells(partition)))
+    for file in files:
+        found = await offload(_with_file, found, file, metrics)
+    return found
+
+
+def _without_cells(partition: Partition) -> list[Accounts]:
+    """Return the accounts that may have no event."""
+    ledger = partition.judged.ledger
+    return [
+        partition.judged.names.table().numbers,
+        ledger.billings.rows["account"].copy(),
+        np.array([*ledger.subscriptions.accounts, *ledger.account_caps.by_account], np.uint64),
+    ]
+
+
+def _in_memory(fold: Fold, others: list[Accounts]) -> Accounts:
+    cells = fold.state.cells.array[: fold.state.cell_rows]
+    is_period = (combos_of(cells) == PERIOD) & (cells[:, Cell.KEY] != FREE)
+    return np.unique(np.concatenate([cells[is_period, Cell.ACCOUNT].view(np.uint64), *others]))
+
+
+def _with_file(found: Accounts, file: SpilledFile, metrics: int) -> Accounts:
+    parts, accounts = [found], np.empty(_RECORDS_AT_ONCE, np.uint64)
+    for slot in range(metrics):
+        start, end = file.records_of(2 * slot + 1)
+        for first in range(start, end, _RECORDS_AT_ONCE):
+            count = core.accounts_of_records(file.row, first, min(first + _RECORDS_AT_ONCE, end), accounts)
+            parts.append(accounts[:count].copy())
+    return np.unique(np.concatenate(parts))

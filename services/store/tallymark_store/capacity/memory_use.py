@@ -1,0 +1,145 @@
+"""Counts the memory of a store's state, by kind. All state that grows has a line here.
+
+A count takes time for each partition and file, but none for each account: arrays have their sizes, and Python objects are estimated
+from their number. The estimates are bytes of the process's memory, with the allocator's overhead.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tallymark_store.fold import Fold
+from tallymark_store.ledger import Ledger
+from tallymark_store.partition.partition import Partition
+
+if TYPE_CHECKING:
+    from tallymark_store.archive.archiver import Archiver
+
+# These kinds move to files or are dropped when they exceed their shares (`memory_budget`).
+SPILLABLE: Final = ("cells", "event_ids", "alerts", "archive_cache")
+# These kinds follow the load of the last minutes, and not the number of accounts.
+TRANSIENT: Final = ("producers", "outcomes", "log_index", "month_records")
+UNSPILLABLE: Final = (
+    "sets",
+    "dimension_values",
+    "account_names",
+    "billing_days",
+    "grants",
+    "ledger_months",
+    "ledger_notes",
+    "subscriptions",
+    "caps",
+    "reservations",
+    "closed_bills",
+    "corrections",
+    "marks",
+    "definitions",
+    "file_indexes",
+    "archive_manifests",
+)
+KINDS: Final = SPILLABLE + TRANSIENT + UNSPILLABLE
+
+_NOTE_BYTES: Final = 320
+_PAGE_BYTES: Final = 200  # of closed bills, without its data
+_ADJUSTMENT_BYTES: Final = 900
+_CORRECTION_BYTES: Final = 2_000  # without its arrays
+_ENTRY_BYTES: Final = 250  # of a dictionary of small objects, by account or id
+_DEFINITION_BYTES: Final = 2_000  # of one version of a metric, a feature or a plan
+_ARCHIVE_FILE_BYTES: Final = 700
+
+
+class MemoryUse(NamedTuple):
+    """The memory of a store's state."""
+
+    kinds: dict[str, int]  # bytes, for each of KINDS
+    keeps_log: bool  # whether the log is never dropped, so that its index grows for good
+
+    @property
+    def unspillable_bytes(self) -> int:
+        """The memory that neither spilling nor a pause of the load gives back."""
+        log_bytes = self.kinds["log_index"] if self.keeps_log else 0
+        return sum(self.kinds[kind] for kind in UNSPILLABLE) + log_bytes
+
+    @property
+    def unshared_bytes(self) -> int:
+        """The memory that belongs to no share. Sets and the indexes of files count towards the shares of cells and ids."""
+        in_shares = (*SPILLABLE, "sets", "file_indexes")
+        return sum(size for kind, size in self.kinds.items() if kind not in in_shares)
+
+
+def count_memory(partitions: Iterable[Partition], archiver: Archiver | None, *, keeps_log: bool) -> MemoryUse:
+    """Return the memory of a store's replicas and archives."""
+    kinds = Counter(dict.fromkeys(KINDS, 0))
+    for partition in partitions:
+        kinds.update(_of_judge(partition))
+        kinds.update(_of_totals(partition.fold))
+        kinds.update(_of_bills(partition.fold))
+        kinds.update(_of_ledger(partition.judged.ledger))
+    if archiver is not None:
+        kinds["archive_cache"] = archiver.reader_memory.memory_bytes
+        files = sum(len(archive.manifest.files) for _, archive in archiver.archives.items())
+        kinds["archive_manifests"] = _ARCHIVE_FILE_BYTES * files
+    return MemoryUse(dict(kinds), keeps_log)
+
+
+def _of_judge(partition: Partition) -> dict[str, int]:
+    judged, restrictions = partition.judged, partition.restrictions
+    filters = judged.dedup.file_memory_bytes
+    return {
+        "event_ids": judged.dedup.memory_bytes - filters,
+        "file_indexes": filters,
+        "producers": judged.windows.memory_bytes,
+        "outcomes": judged.outcomes.memory_bytes + (0 if restrictions is None else restrictions.memory_bytes),
+        "log_index": partition.index.memory_bytes,
+        "account_names": judged.names.memory_bytes + 2 * judged.erased.accounts.nbytes,
+    }
+
+
+def _of_totals(fold: Fold) -> dict[str, int]:
+    state, records = fold.state, fold.month_records
+    sets, alerts, indexes = state.set_bytes(), fold.alerts.record_bytes(), state.spilled.memory_bytes
+    return {
+        "cells": max(state.memory_bytes() - sets - alerts - indexes, 0),
+        "sets": sets,
+        "alerts": alerts,
+        "dimension_values": fold.dimensions.memory_bytes,
+        "billing_days": fold.billings.memory_bytes,
+        "month_records": records.memory_bytes(),
+        "file_indexes": indexes + fold.alerts.files.memory_bytes,
+        "definitions": _DEFINITION_BYTES * len(fold.schema_records),
+    }
+
+
+def _of_bills(fold: Fold) -> dict[str, int]:
+    bills, corrections = fold.bills, fold.corrections
+    marks = len(bills.marks.accounts) + len(bills.levels.accounts) + len(bills.awaited)
+    return {
+        "closed_bills": sum(len(page.data) + len(page.texts) + _PAGE_BYTES for page in bills.closed.pages)
+        + sum(entries.nbytes for entries in bills.closed.entries.values())
+        + _ADJUSTMENT_BYTES * len(bills.plans.frozen),
+        "corrections": _ADJUSTMENT_BYTES * len(corrections.adjustments)
+        + _CORRECTION_BYTES * len(corrections.by_name)
+        + 2 * corrections.out.nbytes
+        + _ENTRY_BYTES * (len(corrections.refunded) + len(bills.details) + len(bills.settled)),
+        "marks": _ENTRY_BYTES * marks + _ENTRY_BYTES * len(fold.amounts_end),
+    }
+
+
+def _of_ledger(ledger: Ledger) -> dict[str, int]:
+    kinds = {
+        "billing_days": ledger.billings.memory_bytes,
+        "subscriptions": ledger.subscriptions.memory_bytes,
+        "caps": ledger.account_caps.memory_bytes,
+        "reservations": ledger.reservations.memory_bytes,
+        "ledger_notes": _NOTE_BYTES * len(ledger.notes.all),
+        "definitions": _DEFINITION_BYTES * (len(ledger.feature_log) + len(ledger.subscriptions.plans)),
+    }
+    if ledger.feature_log:
+        tables, openings = ledger.tables, ledger.openings
+        kinds["grants"] = tables.grant_bytes + openings.grants.nbytes
+        kinds["ledger_months"] = tables.months.nbytes + tables.usages.nbytes + openings.months.nbytes
+    if ledger.caps is not None:
+        kinds["caps"] += ledger.caps.counts.memory_bytes
+    return kinds

@@ -1,0 +1,131 @@
+"""Decides what a store refuses and what it warns of, from the figures of its memory and disk. Pure.
+
+Only unspillable state counts, because everything else gives way to it. By its share of the limit:
+
+    80 %     a warning
+    90 %     new accounts and new dimension values are refused
+    100 %    also new combinations of known values, and new values of sets if the sets take a tenth of the limit
+
+Earlier releases counted only sets and dimension values against `memory_bytes`, so their stores may have much more state than that.
+Until a store's state has once been below 80 % of the setting, its limit is therefore the machine's memory, and the setting limits
+only these two kinds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from tallymark_protocol.messages import Capacity, ResourceUse
+from tallymark_store.capacity.memory_use import MemoryUse
+from tallymark_store.partition.restrictions import NOTHING, Refused
+
+WARNING_SHARE: Final = 0.8
+REFUSAL_SHARE: Final = 0.9
+WARNING_DAYS: Final = 30
+_SETS_SHARE: Final = 0.1  # smaller sets aren't worth refusing the events of existing accounts
+_EASED: Final = 0.95  # of each share: a refusal ends below this, so that it doesn't come and go
+
+CAUSES: Final = (
+    "memory_full",
+    "memory_high",
+    "memory_growth",
+    "memory_setting",
+    "process_memory",
+    "disk_high",
+    "disk_growth",
+    "damaged_files",
+)
+_MORE_MEMORY: Final = "raise memory_bytes and restart the store, or add stores"
+_MORE_DISK: Final = "enlarge the disk, or set archive_url or a retention"
+
+
+class Limits(NamedTuple):
+    """The limits of a store's unspillable state, in bytes. None: there is no such limit."""
+
+    setting: int | None  # by `memory_bytes`
+    machine: int | None  # the memory of the machine or container
+    has_fitted: bool  # whether the state has ever been below the warning's share of the setting
+
+    @property
+    def in_force(self) -> int | None:
+        """The limit by which the store refuses."""
+        if self.setting is None or self.has_fitted:
+            return self.setting
+        return None if self.machine is None else max(self.machine, self.setting)
+
+
+def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
+    """Return what a store refuses, given what it has refused until now."""
+
+    def reaches(size: int, bound: float | None, refusal: Refused) -> bool:
+        return bound is not None and size >= bound * (_EASED if refusal in before else 1)
+
+    def is_full(share: float, refusal: Refused) -> bool:
+        limit, values = limits.in_force, use.kinds["sets"] + use.kinds["dimension_values"]
+        return reaches(use.unspillable_bytes, limit and share * limit, refusal) or reaches(
+            values, limits.setting, refusal
+        )
+
+    refused = NOTHING
+    if is_full(REFUSAL_SHARE, Refused.ACCOUNTS_AND_VALUES):
+        refused |= Refused.ACCOUNTS_AND_VALUES
+    if is_full(1, Refused.COMBINATIONS):
+        refused |= Refused.COMBINATIONS
+        if reaches(use.kinds["sets"], _SETS_SHARE * (limits.setting or 0), Refused.SET_VALUES):
+            refused |= Refused.SET_VALUES
+    return refused
+
+
+def warnings_of(
+    capacity: Capacity, limits: Limits, refused: Refused, damage: Sequence[str] = ()
+) -> dict[str, str]:
+    """Return a sentence for each of the CAUSES that needs an operator. `damage` has a sentence for each damaged file."""
+    memory, disk, warnings = capacity.memory, capacity.disk, {}
+    used = f"state that can't spill takes {_size(memory.used_bytes)} of {_size(memory.limit_bytes)}"
+    mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"
+    if refused:
+        what = "new accounts and dimension values"
+        if Refused.SET_VALUES in refused:
+            what = "new accounts, dimension values and unique values"
+        warnings["memory_full"] = f"memory is full, so {what} are refused: {used}, {mostly}; {_MORE_MEMORY}"
+    elif _is_high(memory):
+        warnings["memory_high"] = f"memory is nearly full: {used}, {mostly}; {_MORE_MEMORY}"
+    if not refused and _is_soon(memory):
+        warnings["memory_growth"] = f"memory {_forecast(memory)}, {mostly}; {_MORE_MEMORY}"
+    if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_SHARE * limits.setting:
+        warnings["memory_setting"] = (
+            f"memory_bytes allows {_size(limits.setting)}, but state that can't spill takes {_size(memory.used_bytes)} "
+            f"already, so the setting isn't enforced; raise it to at least {_size(2 * memory.used_bytes)}"
+        )
+    if capacity.machine_bytes and capacity.process_bytes >= WARNING_SHARE * capacity.machine_bytes:
+        warnings["process_memory"] = (
+            f"the process uses {_size(capacity.process_bytes)} of the {_size(capacity.machine_bytes)} of its machine or "
+            "container; add memory, or lower memory_bytes and restart the store"
+        )
+    if _is_high(disk):
+        free = _size(disk.limit_bytes - disk.used_bytes)
+        warnings["disk_high"] = f"the disk is nearly full: {free} are free; {_MORE_DISK}"
+    if _is_soon(disk):
+        warnings["disk_growth"] = f"the disk {_forecast(disk)}; {_MORE_DISK}"
+    if damage:
+        more = f" (and {len(damage) - 1:,} more)" if len(damage) > 1 else ""
+        warnings["damaged_files"] = damage[0] + more
+    return warnings
+
+
+def _is_high(use: ResourceUse) -> bool:
+    return 0 < WARNING_SHARE * use.limit_bytes <= use.used_bytes
+
+
+def _is_soon(use: ResourceUse) -> bool:
+    return use.days_left is not None and use.days_left <= WARNING_DAYS and bool(use.daily_growth_bytes)
+
+
+def _forecast(use: ResourceUse) -> str:
+    days = "1 day" if use.days_left == 1 else f"{use.days_left} days"
+    return f"will be full in {days}: it fills by {_size(use.daily_growth_bytes or 0)} a day"
+
+
+def _size(count: int) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 10**9 else f"{count / 1e6:,.1f} MB"

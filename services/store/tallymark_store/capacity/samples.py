@@ -1,0 +1,70 @@
+"""A store's daily samples of its memory and disk, and the file that keeps them over restarts.
+
+The file belongs to the machine, and not to the data: no backup or snapshot has it. Without it, a forecast takes some days again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+import google_crc32c
+import msgspec
+
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_runtime.disk import Disk, FileMissingError
+
+NAME: Final = "CAPACITY"
+NEW_NAME: Final = f"{NAME}.new"
+_SAMPLES_MAX: Final = 160
+_FILE_BYTES_MAX: Final = 64 * 1024
+
+
+class Sample(msgspec.Struct, frozen=True, array_like=True):
+    """The first measurement of a day."""
+
+    time_ns: int
+    memory_bytes: int  # unspillable, with the sets
+    set_bytes: int
+    disk_bytes: int  # without a log that is dropped regularly
+
+
+class Samples(msgspec.Struct, frozen=True):
+    """The content of the file."""
+
+    days: tuple[Sample, ...] = ()  # the oldest first
+    has_fitted: bool = False  # whether the state has ever been well within `memory_bytes`; see `rules`
+
+    def is_due(self, now_ns: int) -> bool:
+        """Return whether the last sample is of another day."""
+        return not self.days or self.days[-1].time_ns // DAY_NS != now_ns // DAY_NS
+
+    def plus(self, sample: Sample) -> Samples:
+        """Return these samples with a new one. Samples of later days, which a wrong clock has dated, are dropped."""
+        earlier = [one for one in self.days if one.time_ns // DAY_NS < sample.time_ns // DAY_NS]
+        return msgspec.structs.replace(self, days=(*earlier, sample)[-_SAMPLES_MAX:])
+
+
+def load_samples(disk: Disk) -> Samples:
+    """Read the file; a missing or damaged one has no samples. Raises DiskError."""
+    try:
+        with contextlib.closing(disk.open(NAME)) as file:
+            data = file.read(0, _FILE_BYTES_MAX).tobytes()
+        if data[:4] == _checksum(data[4:]):
+            return msgspec.msgpack.decode(data[4:], type=Samples)
+    except (FileMissingError, msgspec.DecodeError):
+        pass
+    return Samples()
+
+
+def save_samples(disk: Disk, samples: Samples) -> None:
+    """Replace the file. Raises DiskError."""
+    body = msgspec.msgpack.encode(samples)
+    with contextlib.closing(disk.create(NEW_NAME)) as file:
+        file.write_sync(0, [_checksum(body), body])
+    disk.rename(NEW_NAME, NAME)
+    disk.sync_dir()
+
+
+def _checksum(body: bytes) -> bytes:
+    return int(google_crc32c.value(body)).to_bytes(4, "little")

@@ -1,0 +1,251 @@
+"""Watches a store's memory and disk, and acts on them by `rules`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+import msgspec
+
+from tallymark_framing.shields import shield
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.messages import Capacity, ResourceUse
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store import memory_budget
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.capacity import disk_use, forecast, rules
+from tallymark_store.capacity.known_accounts import find_accounts
+from tallymark_store.capacity.memory_use import UNSPILLABLE, MemoryUse, count_memory
+from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
+from tallymark_store.checkpoints.checkpoint import files_of
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.engine.poll_interval import Pace
+from tallymark_store.engine.ports import Ports
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.restrictions import NOTHING, Restrictions
+
+_log = logging.getLogger(__name__)
+
+MEMORY_POLL_S: Final = 0.25
+DISK_POLL_S: Final = 60.0
+_MEASURE_S: Final = 0.5
+
+
+class CapacityWatch:
+    """Measures one store.
+
+    Args:
+        store: whose memory.
+        ports: the store's surroundings.
+        disk: the store's folder.
+        manifests: list the files of checkpoints.
+        archiving: has the archives.
+        memory_bytes: the setting.
+        use_room: is told how many bytes the shares of spillable state may divide.
+        spawn: runs a coroutine until the store stops.
+
+    Attributes:
+        limit_bytes: for unspillable state, by the setting; None: no limit. A simulation may change it.
+        refused: what the partitions refuse that the store leads.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        ports: Ports,
+        disk: Disk,
+        manifests: Manifests,
+        archiving: Archiving,
+        *,
+        memory_bytes: int,
+        use_room: Callable[[int], None],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self.limit_bytes = memory_budget.unspillable_of(memory_bytes)
+        self.refused = NOTHING
+        self._store = store
+        self._ports = ports
+        self._disk = disk
+        self._manifests = manifests
+        self._archiving = archiving
+        self._memory_bytes = memory_budget.memory_of(memory_bytes)
+        self._use_room = use_room
+        self._spawn = spawn
+        self._samples = self._saved = Samples()
+        self._checkpoint_sizes = disk_use.CheckpointSizes(manifests.folder)
+        self._disk_lock = asyncio.Lock()
+        self._measuring: asyncio.Future[None] | None = None  # for calls of the status
+        # As of the last measurement of the disk and the machine. A size is 0 while it isn't known.
+        self._files = dict.fromkeys(disk_use.KINDS, 0)
+        self.free_bytes = -1
+        self._process_bytes = self._machine_bytes = 0
+        self._reported: set[str] = set()  # the causes of the warnings since the last sample
+
+    async def start(self) -> None:
+        """Read the samples, and the size of the machine."""
+        self._process_bytes, self._machine_bytes = await self._ports.offload(self._ports.machine_memory)
+        try:
+            self._samples = self._saved = await self._ports.offload(load_samples, self._disk)
+        except DiskError as error:
+            _log.warning("the samples of memory and disk can't be read: %s", error)
+
+    async def watch_memory(self) -> None:
+        """Keep the budgets and the restrictions current, for ever."""
+        pace, seen = Pace(self._store), None
+        while True:
+            await pace.pause(MEMORY_POLL_S, 0)
+            ends = [(one.applied, one.epoch) for one in self._store.partitions.values()]
+            # Spilling ended sets frees memory without a record.
+            if self.refused or seen != (self.limit_bytes, ends):
+                seen = self.limit_bytes, ends
+                self.check_memory()
+
+    async def watch_disk(self) -> None:
+        """Take the samples and report the warnings, for ever."""
+        while True:
+            await self.check()
+            await asyncio.sleep(DISK_POLL_S)
+
+    # ------------------------------------------------------------ memory
+
+    def _count_memory(self) -> MemoryUse:
+        archiving = self._archiving
+        return count_memory(
+            self._store.partitions.values(), archiving.archiver, keeps_log=not archiving.drops_log
+        )
+
+    def _limits(self) -> rules.Limits:
+        return rules.Limits(self.limit_bytes, self._machine_bytes or None, self._samples.has_fitted)
+
+    def check_memory(self) -> None:
+        """Count the memory, have spillable state give way, and restrict the partitions or end their restrictions."""
+        if self.limit_bytes is None and not self.refused:
+            return
+        use, before = self._count_memory(), (self.refused, self._samples.has_fitted)
+        leading = [one for one in self._store.partitions.values() if one.epoch and one.error is None]
+        # A store that leads nothing may be new, with its replicas still to come.
+        if leading and use.unspillable_bytes < rules.WARNING_SHARE * (self.limit_bytes or 0):
+            self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
+        if self._memory_bytes is not None:
+            limit = self._memory_bytes if self._samples.has_fitted else self._limits().in_force
+            self._use_room(memory_budget.room_of(self._memory_bytes, limit, use.unshared_bytes))
+        self.refused = rules.refused_at(use, self._limits(), self.refused)
+        if before != (self.refused, self._samples.has_fitted):
+            self._spawn(self.check())  # reports the one, and saves the other
+        for partition in leading:
+            if not self.refused:
+                partition.restrictions = None
+            elif partition.restrictions is None:
+                partition.restrictions = Restrictions(self.refused, partition.log_end)
+                self._spawn(self._find_accounts(partition, partition.restrictions))
+            else:
+                partition.restrictions.refused = self.refused
+
+    async def _find_accounts(self, partition: Partition, restrictions: Restrictions) -> None:
+        try:
+            restrictions.use_accounts(await find_accounts(self._store, partition, self._ports.offload))
+        except UnavailableError as error:
+            _log.info("partition %d: its accounts weren't found: %s", partition.partition, error)
+            if partition.restrictions is restrictions:
+                partition.restrictions = None  # the next check begins again
+
+    # ------------------------------------------------------------ the disk, and the samples
+
+    async def check(self) -> None:
+        """Measure everything, take the day's sample if it is due, and report new warnings."""
+        async with self._disk_lock:
+            await self._measure_disk()
+            self.check_memory()
+            now_ns = self._store.clock.now_ns()
+            if self._samples.is_due(now_ns):
+                use = self._count_memory()
+                lasting = sum(size for kind, size in self._files.items() if kind != "log" or use.keeps_log)
+                sample = Sample(now_ns, use.unspillable_bytes, use.kinds["sets"], lasting)
+                self._samples = self._samples.plus(sample)
+                self._reported.clear()
+            for cause, text in self.capacity().warnings.items():
+                if cause not in self._reported:
+                    self._reported.add(cause)
+                    self._ports.report(text)
+            if (samples := self._samples) != self._saved:
+                try:
+                    await self._ports.offload(save_samples, self._disk, samples)
+                    self._saved = samples
+                except DiskError as error:
+                    _log.info("the samples of memory and disk aren't saved: %s", error)
+
+    async def check_if_due(self) -> None:
+        """Check, if the day has no sample yet."""
+        if self._samples.is_due(self._store.clock.now_ns()):
+            await self.check()
+
+    async def measured(self) -> Capacity:
+        """Return `capacity` after a new measurement. A disk that doesn't answer soon keeps its last figures."""
+        if self._measuring is None or self._measuring.done():
+            self._measuring = asyncio.ensure_future(self._measure_disk())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_MEASURE_S):
+                await shield(self._measuring)
+        return self.capacity()
+
+    async def _measure_disk(self) -> None:
+        """Measure the files, the free space and the process."""
+        names = {number: files_of(manifest) for number, manifest in self._manifests.items()}
+        await self._ports.offload(self._measure, names)
+        self._files["log"] = self._store.wal.total_bytes
+        self._files["archive"] = disk_use.archive_bytes(self._archiving.archiver)
+
+    def _measure(self, names: dict[int, list[str]]) -> None:
+        self._process_bytes, self._machine_bytes = self._ports.machine_memory()
+        try:
+            self.free_bytes = self._disk.free_bytes()
+            self._files.update(self._checkpoint_sizes.count(names))
+        except DiskError:
+            self.free_bytes = -1
+
+    # ------------------------------------------------------------ the figures
+
+    def capacity(self) -> Capacity:
+        """Return the memory as it is now, the disk as it was last measured, and the warnings."""
+        use, limits = self._count_memory(), self._limits()
+        found = Capacity(
+            memory=self._memory(use, limits.in_force or self._machine_bytes),
+            disk=self._disk_use(),
+            is_refusing=bool(self.refused),
+            largest_kind=max((*UNSPILLABLE, *["log_index"] * use.keeps_log), key=use.kinds.__getitem__),
+            process_bytes=self._process_bytes,
+            machine_bytes=self._machine_bytes,
+        )
+        damage = [text for one in self._store.partitions.values() for text in one.damaged_files.values()]
+        return msgspec.structs.replace(found, warnings=rules.warnings_of(found, limits, self.refused, damage))
+
+    def _memory(self, use: MemoryUse, limit: int) -> ResourceUse:
+        days, sets = self._samples.days, use.kinds["sets"]
+        # Sets fill in each month and empty again, so a month's peak stands for all its days.
+        growth = forecast.daily_growth(
+            [(one.time_ns / DAY_NS, one.memory_bytes - one.set_bytes) for one in days]
+        )
+        if days and days[-1].time_ns - days[0].time_ns >= 2 * forecast.MONTH_DAYS * DAY_NS:
+            growth = forecast.daily_growth([(one.time_ns / DAY_NS, one.memory_bytes) for one in days])
+        month_ns = self._store.clock.now_ns() - forecast.MONTH_DAYS * DAY_NS
+        peak = max([sets, *(one.set_bytes for one in days if one.time_ns >= month_ns)])
+        room = int(rules.REFUSAL_SHARE * limit) - (use.unspillable_bytes - sets + peak)
+        days_left = forecast.days_until(room, growth) if limit else None
+        return ResourceUse(use.unspillable_bytes, limit, use.kinds, _whole(growth), days_left)
+
+    def _disk_use(self) -> ResourceUse:
+        used = sum(self._files.values())
+        growth = forecast.daily_growth([(one.time_ns / DAY_NS, one.disk_bytes) for one in self._samples.days])
+        if self.free_bytes < 0:
+            return ResourceUse(used, 0, dict(self._files), _whole(growth))
+        days_left = forecast.days_until(self.free_bytes, growth)
+        return ResourceUse(used, used + self.free_bytes, dict(self._files), _whole(growth), days_left)
+
+
+def _whole(growth: float | None) -> int | None:
+    return None if growth is None else round(growth)

@@ -1,0 +1,158 @@
+"""Finds the events that a leader refuses while its store's memory is nearly full: those of new accounts, and with new values.
+
+The store decides when a partition is restricted (`capacity.rules`). The verdicts are in the log like all others, so the replicas
+agree whatever their own memory is. Where the leader can't tell yet whether something is new, it accepts the event.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import core
+from tallymark_protocol.chunks.payload import C_EVENTS
+from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers
+from tallymark_protocol.definitions.loads import MARK_DIGITS, part_prefix
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_store.fold import Fold, SchemaTable
+from tallymark_store.partition.prepared import Bytes, Ints
+
+Accounts = npt.NDArray[np.uint64]
+Mask = npt.NDArray[np.bool_]
+
+
+class Refused(enum.Flag):
+    """The kinds of new things that a store refuses."""
+
+    ACCOUNTS_AND_VALUES = enum.auto()  # values of dimensions
+    COMBINATIONS = enum.auto()  # of known values
+    SET_VALUES = enum.auto()
+
+
+NOTHING: Final = Refused(0)
+_OF_ACCOUNTS: Final = frozenset({MetricKind.USAGE, MetricKind.PART, MetricKind.GRANTS})
+
+
+class Restrictions:
+    """The restrictions of one leadership.
+
+    Args:
+        refused: what is refused.
+        since: the log's end when the restrictions began.
+    """
+
+    def __init__(self, refused: Refused, since: int) -> None:
+        self.refused = refused
+        self._since = since
+        self._accounts: Accounts | None = None  # ascending; None until they are found
+        self._admitted: list[Accounts] = []  # while the accounts are looked for
+        self._changes = -1  # of the schemas from which the next fields are derived
+        # By slot, with a last entry for unknown metrics: whether the events may bring new accounts; the slot itself if they
+        # may bring new values, and the slot of a load's metric; else -1.
+        self._has_accounts: Mask = np.zeros(1, np.bool_)
+        self._own: Ints = np.full(1, -1)
+        self._wholes: Ints = np.full(1, -1)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the accounts."""
+        return 0 if self._accounts is None else self._accounts.nbytes
+
+    # ------------------------------------------------------------ accounts
+
+    @property
+    def knows_accounts(self) -> bool:
+        """Whether new accounts with numbers are refused yet."""
+        return self._accounts is not None
+
+    def use_accounts(self, accounts: Accounts) -> None:
+        """Take the accounts that the partition had when the restrictions began."""
+        self._accounts, self._admitted = np.unique(np.concatenate([accounts, *self._admitted])), []
+
+    def admit(self, accounts: Accounts) -> None:
+        """Count accounts as known: something is stored for them."""
+        if self._accounts is None:
+            self._admitted.append(np.unique(accounts))
+        elif (is_new := self._are_new(accounts)).any():
+            self._accounts = np.union1d(self._accounts, accounts[is_new])
+
+    def refuses_account(self, account: int) -> bool:
+        """Return whether an account is refused. If it isn't, it counts as known."""
+        return bool(self._refuse_accounts(np.array([account], np.uint64))[0])
+
+    def _refuse_accounts(self, accounts: Accounts) -> Mask:
+        if self._accounts is None:
+            self.admit(accounts)
+        return self._are_new(accounts)
+
+    def _are_new(self, accounts: Accounts) -> Mask:
+        known = self._accounts
+        if known is None or not len(known):
+            return np.full(len(accounts), known is not None)
+        found: Mask = known.take(known.searchsorted(accounts), mode="clip") != accounts
+        return found
+
+    # ------------------------------------------------------------ events
+
+    def refused_events(
+        self,
+        fold: Fold,
+        schemas: SchemaTable,
+        payload: tuple[Bytes, Ints],
+        slots: Ints,
+        derived: Sequence[tuple[int, str]],
+        append_ns: int,
+    ) -> Mask:
+        """Return which events of a checked payload are refused.
+
+        Args:
+            fold: has the known values.
+            schemas: the judge's.
+            payload: its bytes and columns.
+            slots: of its metrics.
+            derived: each place in its metric table whose events count again, with the derived metric's code.
+            append_ns: of the record.
+        """
+        data, columns = payload
+        self._learn(schemas)
+        refused = self._has_accounts[slots][metric_numbers(data, columns)]
+        refused[refused] = self._refuse_accounts(account_numbers(data, columns)[refused])
+        if fold.applied < self._since:
+            return refused  # the fold lacks values that are stored already
+
+        def new_in(looked_at: Ints) -> Mask:
+            is_new = np.zeros(int(columns[C_EVENTS]), np.bool_)
+            core.find_new_values(
+                data, columns, looked_at, append_ns, fold.schemas.arrays.native, fold.dimensions.arrays.native,
+                fold.state.arrays.native, Refused.COMBINATIONS in self.refused, Refused.SET_VALUES in self.refused, is_new,
+            )  # fmt: skip
+            return is_new
+
+        # A load numbers its values apart from its metric's, but only values that neither has are new.
+        own, wholes = self._own[slots], self._wholes[slots]
+        wholes[own < 0] = -1
+        is_new = new_in(np.where(own < fold.schemas.count, own, wholes))
+        if (wholes >= 0).any():
+            is_new &= new_in(np.where(wholes >= 0, wholes, own))
+        for place, code in derived:
+            is_new |= new_in(np.where(np.arange(len(slots)) == place, schemas.slot_of(code), -1))
+        return refused | is_new
+
+    def _learn(self, schemas: SchemaTable) -> None:
+        if self._changes == schemas.changes:
+            return
+        self._changes = schemas.changes
+        codes = [schemas.record(slot).schema.code for slot in range(schemas.count)]
+        wholes = {part_prefix(code): schemas.slot_of(code) for code in codes}
+        voids = schemas.voids_slots
+        of_accounts = [kind_of(code) in _OF_ACCOUNTS and code != AUDIT_CODE for code in codes]
+        self._has_accounts = np.array([*of_accounts, False])
+        self._own = np.array(
+            [*(-1 if slot in voids or not one else slot for slot, one in enumerate(of_accounts)), -1]
+        )
+        self._wholes = np.array([*(wholes.get(code[:-MARK_DIGITS], -1) for code in codes), -1])
