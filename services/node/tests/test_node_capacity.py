@@ -175,12 +175,30 @@ async def test_no_call_makes_a_new_account(site, account):
 
 
 async def test_sets_that_fill_the_memory_take_no_new_values(site):
-    """Their known values are stored, as is all other usage but that with a new combination."""
+    """Their known values are stored, as is all other usage."""
     await site.client.ingest([Event(7, "users", value) for value in range(3_000)])
     await site.fill(1.1)
     events = [Event(7, "users", 5), Event(7, "users", 5_000), Event(7, "tokens", 1, properties=KNOWN)]
-    events.append(Event(7, "tokens", 1, properties={"member": "ann", "model": "large"}))
-    assert await site.reasons(*events) == [None, FULL, None, FULL]
+    assert await site.reasons(*events) == [None, FULL, None]
+
+
+async def test_new_combinations_of_free_values_are_refused_last(site):
+    """Only they can multiply without a new value."""
+    pair = [DimensionFilter(key="from"), DimensionFilter(key="to")]
+    await site.client.metrics.create(MetricSchema(code="calls", filters=pair))
+    await site.client.ingest(
+        [Event(7, "calls", properties={"from": f"{n}", "to": f"{n}"}) for n in range(2_000)]
+    )
+    await site.fill(1.1)
+    assert await site.reasons(Event(7, "calls", properties={"from": "1", "to": "2"})) == [None]
+    await site.fill(1.3)
+    sets = [{"from": "1", "to": "2"}, {"from": "1", "to": "3"}, {"from": "1"}, {}]
+    assert await site.reasons(*(Event(7, "calls", properties=one) for one in sets)) == [
+        None,
+        FULL,
+        None,
+        None,
+    ]
 
 
 async def test_an_account_whose_cells_are_all_in_files_exists(site):

@@ -3,8 +3,10 @@
 #include "dimensions.h"
 #include "units.h"
 
-static bool has_new_value(
+/* Return how many values a property set has of dimensions without declared values; -1 if one of these values is new. */
+static int64_t count_known_values(
     const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *data, span set) {
+    int64_t count = 0;
     for (int64_t position = set.start; position < set.end;) {
         property found = property_at(data, position);
         int64_t key_length = found.key.end - found.key.start;
@@ -14,10 +16,11 @@ static bool has_new_value(
             if (!dimension->any || dimension->key_end - dimension->key_start != key_length) continue;
             if (!equal_bytes(dimensions->pool + dimension->key_start, data + found.key.start, key_length)) continue;
             if (tm_find_value(dimensions, data + found.value.start, found.value.end - found.value.start, owner) < 0)
-                return true;
+                return -1;
+            count++;
         }
     }
-    return false;
+    return count;
 }
 
 /* Whether memory lacks an event's value in the set of its period. */
@@ -41,12 +44,14 @@ void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const in
         if (metric < 0 || metric >= schemas->count) continue;
         int64_t width = schemas->metrics[metric].dimensions;
         span set = property_set_of(data, columns, properties_of(data, columns, i));
-        if (schemas->metrics[metric].aggregation == AGGREGATION_COUNT_UNIQUE) /* it numbers no dimension values */
+        if (schemas->metrics[metric].aggregation == AGGREGATION_COUNT_UNIQUE) { /* it numbers no dimension values */
             is_new[i] = with_sets && has_new_member(data, columns, i, metric, append_ns, schemas, fold);
-        else if (width > 0 && with_combinations)
-            is_new[i] = resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) < 0;
-        else
-            is_new[i] = has_new_value(dimensions, metric, width, data, set);
+            continue;
+        }
+        int64_t known = count_known_values(dimensions, metric, width, data, set);
+        /* With only one such value, the declared values bound the number of combinations. */
+        is_new[i] = known < 0 || (known > 1 && with_combinations &&
+                                     resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) < 0);
     }
 }
 

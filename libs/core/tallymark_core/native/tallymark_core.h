@@ -1364,7 +1364,8 @@ TM_LONG int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_
 
 /* ---------------------------------------------------------------- near the limit of memory: restrictions.c */
 
-/* Mark the events that would give a dimension a new value; if asked also those with a new combination, or a new value of a set.
+/* Mark the events that would give a dimension a new value; if asked also those with a new combination of undeclared values, or
+ * a new value of a set.
  * Events whose slot is below 0, or unknown to the fold, stay unmarked. */
 TM_LONG void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots, int64_t append_ns,
     const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold, bool with_combinations,

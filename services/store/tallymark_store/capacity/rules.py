@@ -4,7 +4,8 @@ Only unspillable state counts, because everything else gives way to it. By its s
 
     80 %     a warning
     90 %     new accounts and new dimension values are refused
-    100 %    also new combinations of known values, and new values of sets if the sets take a tenth of the limit
+    100 %    also new values of sets, if the sets take a tenth of the limit
+    120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
 Earlier releases counted only sets and dimension values against `memory_bytes`, so their stores may have much more state than that.
 Until a store's state has once been below 80 % of the setting, its limit is therefore the machine's memory, and the setting limits
@@ -23,7 +24,10 @@ from tallymark_store.partition.restrictions import NOTHING, Refused
 WARNING_SHARE: Final = 0.8
 REFUSAL_SHARE: Final = 0.9
 WARNING_DAYS: Final = 30
-_SETS_SHARE: Final = 0.1  # smaller sets aren't worth refusing the events of existing accounts
+# As a last resort, existing accounts are refused what fills the memory without a new dimension value: the refusal, the kind of
+# state that it limits, and the share at which it begins.
+_LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
+_KIND_SHARE: Final = 0.1  # a smaller kind of state isn't worth such a refusal
 _EASED: Final = 0.95  # of each share: a refusal ends below this, so that it doesn't come and go
 
 CAUSES: Final = (
@@ -64,16 +68,15 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     def is_full(share: float, refusal: Refused) -> bool:
         limit, values = limits.in_force, use.kinds["sets"] + use.kinds["dimension_values"]
         return reaches(use.unspillable_bytes, limit and share * limit, refusal) or reaches(
-            values, limits.setting, refusal
+            values, limits.setting and max(share, 1) * limits.setting, refusal
         )
 
     refused = NOTHING
     if is_full(REFUSAL_SHARE, Refused.ACCOUNTS_AND_VALUES):
         refused |= Refused.ACCOUNTS_AND_VALUES
-    if is_full(1, Refused.COMBINATIONS):
-        refused |= Refused.COMBINATIONS
-        if reaches(use.kinds["sets"], _SETS_SHARE * (limits.setting or 0), Refused.SET_VALUES):
-            refused |= Refused.SET_VALUES
+    for refusal, kind, share in _LAST_RESORTS:
+        if is_full(share, refusal) and reaches(use.kinds[kind], _KIND_SHARE * (limits.setting or 0), refusal):
+            refused |= refusal
     return refused
 
 

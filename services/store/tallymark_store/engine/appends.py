@@ -126,6 +126,10 @@ class _Placed(NamedTuple):
     second: list[tuple[int, str]]  # see `SecondMetrics.of`
 
 
+def _may_be_fresh(request: AppendRequest, placed: _Placed) -> bool:
+    return request.kind == _EVENTS and not placed.second and len(request.payload) <= limits.FRESH_BYTES_MAX
+
+
 def _without_memory(
     request: AppendRequest, partition: Partition, placed: _Placed, now_ns: int
 ) -> Mask | None:
@@ -349,6 +353,11 @@ class Appends:
         placed: _Placed,
         now_ns: int,
     ) -> Prepared:
+        payload, without_memory = request.payload, _without_memory(request, partition, placed, now_ns)
+        if partition.restrictions is not None and without_memory is None and _may_be_fresh(request, placed):
+            fresh = judge.prepare_fresh(partition, index, bytes(payload), request.header.checksum, now_ns)
+            if fresh is not None:
+                return fresh
         prepared = judge.prepare(
             partition,
             index,
@@ -359,7 +368,7 @@ class Appends:
             now_ns,
             functools.partial(self._read_verdicts, partition.partition),
             takes=request.kind == _TAKES,
-            without_memory=_without_memory(request, partition, placed, now_ns),
+            without_memory=without_memory,
         )
         if placed.second and prepared.item is not None:
             # The record's payload, not the request's: the judge leaves out what events of erased accounts say.

@@ -30,7 +30,7 @@ class Refused(enum.Flag):
     """The kinds of new things that a store refuses."""
 
     ACCOUNTS_AND_VALUES = enum.auto()  # values of dimensions
-    COMBINATIONS = enum.auto()  # of known values
+    COMBINATIONS = enum.auto()  # of several known values that aren't declared
     SET_VALUES = enum.auto()
 
 

@@ -8,7 +8,7 @@ from tallymark_store.capacity.memory_use import KINDS, MemoryUse
 from tallymark_store.capacity.rules import CAUSES, Limits, refused_at, warnings_of
 from tallymark_store.partition.restrictions import NOTHING, Refused
 
-NEW, FULL = Refused.ACCOUNTS_AND_VALUES, Refused.ACCOUNTS_AND_VALUES | Refused.COMBINATIONS
+NEW = Refused.ACCOUNTS_AND_VALUES
 FITTED, UPGRADED = Limits(1_000, 4_000, has_fitted=True), Limits(1_000, 4_000, has_fitted=False)
 EMPTY = ResourceUse(0, 1_000)
 
@@ -22,11 +22,13 @@ def use(**kinds):
     [
         ({"grants": 899, "cells": 5_000, "outcomes": 5_000, "log_index": 5_000}, FITTED, NOTHING),
         ({"grants": 900}, FITTED, NEW),
-        ({"grants": 950, "sets": 50}, FITTED, FULL),
-        ({"grants": 900, "sets": 100}, FITTED, FULL | Refused.SET_VALUES),
+        ({"grants": 5_000, "sets": 50, "dimension_values": 50}, FITTED, NEW),
+        ({"dimension_values": 1_199}, FITTED, NEW),
+        ({"dimension_values": 1_200}, FITTED, NEW | Refused.COMBINATIONS),
+        ({"grants": 900, "sets": 100}, FITTED, NEW | Refused.SET_VALUES),
         ({"grants": 2_500, "sets": 990}, UPGRADED, NOTHING),
         ({"grants": 3_600}, UPGRADED, NEW),
-        ({"dimension_values": 1_000}, UPGRADED, FULL),
+        ({"dimension_values": 1_000}, UPGRADED, NEW),
         ({"grants": 10**12}, Limits(None, 4_000, has_fitted=False), NOTHING),
     ],
 )
