@@ -23,7 +23,7 @@ from tallymark_store.capacity.memory_use import UNSPILLABLE, MemoryUse, count_me
 from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
 from tallymark_store.checkpoints.checkpoint import files_of
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.poll_interval import Pace
+from tallymark_store.engine.poll_interval import Pace, steps_of
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -34,6 +34,8 @@ _log = logging.getLogger(__name__)
 MEMORY_POLL_S: Final = 0.25
 DISK_POLL_S: Final = 60.0
 _MEASURE_S: Final = 0.5
+_COUNT_NS: Final = 5 * 10**9  # between two counts of the memory, at most
+_EVENT_BYTES_MAX: Final = 4_096  # of unspillable state that one event adds
 
 
 class CapacityWatch:
@@ -68,6 +70,7 @@ class CapacityWatch:
     ) -> None:
         self.limit_bytes = memory_budget.unspillable_of(memory_bytes)
         self.refused = NOTHING
+        self._free_memory_bytes = 0  # below the warning, at the last count
         self._store = store
         self._ports = ports
         self._disk = disk
@@ -96,13 +99,21 @@ class CapacityWatch:
 
     async def watch_memory(self) -> None:
         """Keep the budgets and the restrictions current, for ever."""
-        pace, seen = Pace(self._store), None
+        store, pace = self._store, Pace(self._store)
+        counted_ns, counted_end, counted_with = 0, 0, None
         while True:
             await pace.pause(MEMORY_POLL_S, 0)
-            ends = [(one.applied, one.epoch) for one in self._store.partitions.values()]
-            # Spilling ended sets frees memory without a record.
-            if self.refused or seen != (self.limit_bytes, ends):
-                seen = self.limit_bytes, ends
+            partitions, now_ns = store.partitions.values(), store.clock.monotonic_ns()
+            end = sum(one.applied for one in partitions)
+            terms = self.limit_bytes, [one.epoch for one in partitions]
+            # Far from the limit, even many events can't reach it. Spilling frees memory without any event.
+            is_late = now_ns - counted_ns >= _COUNT_NS * steps_of(len(partitions))
+            if (
+                is_late
+                or terms != counted_with
+                or (end - counted_end) * _EVENT_BYTES_MAX > self._free_memory_bytes
+            ):
+                counted_ns, counted_end, counted_with = now_ns, end, terms
                 self.check_memory()
 
     async def watch_disk(self) -> None:
@@ -128,6 +139,9 @@ class CapacityWatch:
             return
         use, before = self._count_memory(), (self.refused, self._samples.has_fitted)
         leading = [one for one in self._store.partitions.values() if one.epoch and one.error is None]
+        self._free_memory_bytes = max(
+            int(rules.WARNING_SHARE * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
+        )
         # A store that leads nothing may be new, with its replicas still to come.
         if leading and use.unspillable_bytes < rules.WARNING_SHARE * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
