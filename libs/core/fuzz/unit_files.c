@@ -21,7 +21,8 @@ static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
     for (int64_t block = 0; block < count; block++) index[block] = name_of(&blocks[block].records[0]);
     uint64_t *filter = room(8, sizeof *filter); /* a line that every unit passes */
     memset(filter, 0xFF, 64);
-    tm_unit_file file = {blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}};
+    tm_unit_file file = {
+        blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}, 0, 0, 0};
     totals_room rooms = {.cells = records,
         .members = MEMBERS_A_RECORD * records,
         .rows = THRESHOLD_POSITIONS_MAX * records,
@@ -43,7 +44,7 @@ static uint64_t merge(const tm_unit_file *file) {
     return join(digest, (uint64_t)count);
 }
 
-/* Copy all units for a scan, and each by its name. */
+/* Copy all units for a scan, and find each by its name. */
 static uint64_t copy(const opened *from, const tm_fold *fold) {
     const totals *state = &from->state;
     tm_fold copied = *fold;
@@ -56,14 +57,9 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
     uint64_t digest = join((uint64_t)end, tm_digest_state(&copied, &state->dimensions, state->schemas.uids));
     for (int64_t record = 0; record < from->file.records; record++) {
         tm_unit_name unit = name_of(record_of(&from->file, record));
-        if (unit.kind >> 1 >= METRICS) continue;
-        memset(copied.cells, 0, (size_t)from->file.records * sizeof *copied.cells);
-        memset(copied.counters, 0, sizeof *copied.counters);
-        bool is_whole = record % 2 == 0;
-        int64_t status = tm_copy_account_units(
-            fold, &state->schemas, unit.kind, unit.account, &unit.start, 0, 1, COMBINATIONS, is_whole, &copied);
-        must(status != 0);
-        digest = join(digest, (uint64_t)(status + copied.counters->cells));
+        int64_t first;
+        digest =
+            join(digest, (uint64_t)(find_filed_unit(fold, unit, &first) + tm_first_of_kind(&from->file, unit.kind)));
     }
     return digest;
 }
@@ -77,7 +73,7 @@ static uint64_t bring_back(opened *from) {
         tm_unit_name unit = name_of(record_of(&from->file, record));
         int64_t first;
         if (unit.kind >> 1 >= METRICS || find_unit_in_memory(fold, &state->schemas, unit) >= 0) continue;
-        if (find_unit(fold->files, 0, 1, unit, &first) != 0) continue;
+        if (find_filed_unit(fold, unit, &first) != 0) continue;
         int64_t length = unit_length(&from->file, first);
         if (length < 0 || fold->counters->cells + length > from->file.records) continue;
         for (int64_t done = 0; done >= 0 && done < length; make_room_in_indexes(state))

@@ -292,6 +292,15 @@ class UnitFile:
     FILTER_LINES: int
     FIRST_START: int
     LAST_START: int
+    MONTH_KIND: int
+    MONTH_START: int
+    MONTH_END: int
+    WORDS: int
+
+class Floors:
+    DAYS: int
+    PERIODS: int
+    OWN_MONTHS: int
     WORDS: int
 
 class Dimension:
@@ -823,6 +832,9 @@ class Cut:
     LOG_TIME: int
     OVER: int
     OPEN: int
+    DAYS_BEFORE: int
+    PERIODS_UNTIL: int
+    OWN_MONTHS_BEFORE: int
     WORDS: int
 
 class UnitFileFigures:

@@ -505,22 +505,8 @@ class Signatures:
         copy: Pointer,
         /,
     ) -> int: ...
-    def copy_account_units(
-        self,
-        fold: Pointer,
-        schemas: Pointer,
-        kind: int,
-        account: int,
-        starts: Pointer,
-        first: int,
-        count: int,
-        combination_count: int,
-        is_whole: bool,
-        copy: Pointer,
-        /,
-    ) -> int: ...
     def count_hidden_units(self, fold: Pointer, rows: int, counts: Pointer, /) -> bool: ...
-    def next_unit(self, fold: Pointer, file: int, record: int, end: int, /) -> int: ...
+    def first_of_kind(self, file: Pointer, kind: int, /) -> int: ...
     def unsound_block(self, file: Pointer, first: int, end: int, /) -> int: ...
     def find_new_values(
         self,
@@ -583,6 +569,10 @@ class Signatures:
         records: Pointer,
         entry_rows: Pointer,
         /,
+    ) -> int: ...
+    def drop_units(self, fold: Pointer, floors: Pointer, floor_count: int, /) -> bool: ...
+    def copy_used_rows(
+        self, fold: Pointer, cells: Pointer, members: Pointer, rows: Pointer, new_rows: Pointer, /
     ) -> int: ...
     def gather_units(
         self,

@@ -36,7 +36,7 @@ from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.spiller import Spilling
+from tallymark_store.checkpoints.spiller import Aging, Spilling
 from tallymark_store.config import StoreConfig, replica_config
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
@@ -226,28 +226,7 @@ def compose(
         report=ports.report,
     )
     backups = Backups(store, opened.disk, loans, archiving=archiving, new_token=ports.new_id, offload=offload)
-    spilling = Spilling(
-        store.partitions,
-        checkpoints,
-        pins,
-        budget_bytes=memory_budget.cells_of(config.memory_bytes),
-        alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
-        token=opened.token,
-        on_damage=store.refuse,
-        offload=offload,
-        reserve_bytes=config.wal.segment_bytes,
-    )
     id_budget = IdBudget(id_bytes)
-    capacity = CapacityWatch(
-        store,
-        ports,
-        opened.disk,
-        manifests,
-        archiving,
-        memory_bytes=config.memory_bytes,
-        use_room=partial(_divide_room, spilling, id_budget, archiving),
-        spawn=spawn,
-    )
     checkpointer = Checkpointer(
         store,
         checkpoints,
@@ -261,6 +240,28 @@ def compose(
         archiving=archiving,
         expire=loans.expire,
         offload=offload,
+    )
+    spilling = Spilling(
+        store.partitions,
+        checkpoints,
+        pins,
+        budget_bytes=memory_budget.cells_of(config.memory_bytes),
+        alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
+        token=opened.token,
+        on_damage=store.refuse,
+        aging=Aging(config.ages, clock, checkpointer.ask),
+        offload=offload,
+        reserve_bytes=config.wal.segment_bytes,
+    )
+    capacity = CapacityWatch(
+        store,
+        ports,
+        opened.disk,
+        manifests,
+        archiving,
+        memory_bytes=config.memory_bytes,
+        use_room=partial(_divide_room, spilling, id_budget, archiving),
+        spawn=spawn,
     )
     purger = Purger(
         store,
@@ -393,6 +394,7 @@ def running_work(
         parts.placement.run(),
         parts.checkpointer.run(),
         parts.checkpointer.merger.run(),
+        parts.spilling.run(Pace(store)),
         parts.copies.tidy(),
         parts.verifier.run(),
         parts.capacity.watch_disk(),
@@ -401,7 +403,6 @@ def running_work(
     if opened.reserve is not None:
         work.append(reserved.keep(opened.reserve, ports.offload))
     if memory_budget.cells_of(config.memory_bytes) is not None:
-        work.append(parts.spilling.run(Pace(store)))
         work.append(parts.capacity.watch_memory())
     if opened.histories.waiting:
         work.append(opened.histories.settle(store))

@@ -6,6 +6,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_store import memory_budget
+from tallymark_store.fold.cell_months import Ages
 from tallymark_store.replication.ports import ReplicaConfig
 from tallymark_store.wal import WalConfig
 
@@ -34,6 +35,7 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     archive_url: str = ""  # where final files of the archive go; empty: they stay
     archive_cache_bytes: int = 8 << 30  # of final files at `archive_url`, so much is kept here as well
     memory_bytes: int = memory_budget.UNBOUNDED  # see `memory_budget`
+    ages: Ages = Ages()  # at which ended months leave memory
     # Names of accounts in the cluster; each partition registers its share.
     account_names_max: int = 10_000_000
     lease_ttl_s: float = 2.0

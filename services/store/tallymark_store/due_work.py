@@ -10,7 +10,10 @@ from tallymark_store.composition import StoreParts
 
 
 async def catch_up(parts: StoreParts) -> int:
-    """Write and fold the reviews, recounts and reached thresholds that are due. Return when more are due. Raises TallymarkError."""
+    """Write and fold the reviews, recounts and reached thresholds that are due, and spill old months.
+
+    Return when more are due. Raises TallymarkError.
+    """
     store, now_ns = parts.store, parts.store.clock.now_ns()
     while store.bookkeeper.write_due():
         pass
@@ -19,6 +22,7 @@ async def catch_up(parts: StoreParts) -> int:
     await _fold_all(parts)
     next_ns = await parts.threshold_watch.check()
     await _fold_all(parts)
+    await parts.spilling.catch_up()
     await parts.capacity.check_if_due()
     ledgers = (partition.judged.ledger for partition in store.partitions.values())
     reviews = [ledger.tables.counters.item(LedgerCounters.DUE_NS) for ledger in ledgers if ledger.features]

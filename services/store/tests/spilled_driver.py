@@ -22,7 +22,7 @@ class SpilledDriver(Driver):
         disk = super().checkpoints(number)
         return disk if self.calls is None else CountingDisk(disk, self.calls)
 
-    def spilling(self, budget_bytes: int = 0, reserve_bytes: int = 0) -> Spilling:
+    def spilling(self, budget_bytes: int = 0, reserve_bytes: int = 0, **more: Any) -> Spilling:
         """Return the object that moves cells and alert records of the present partitions to files."""
         disk: Any = self.disk.at("checkpoints")
 
@@ -39,6 +39,7 @@ class SpilledDriver(Driver):
             offload=inline,
             on_damage=damaged,
             reserve_bytes=reserve_bytes,
+            **more,
         )
 
     def spill_cells(self, budget_bytes: int = 0) -> Spilling:

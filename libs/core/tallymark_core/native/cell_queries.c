@@ -24,7 +24,7 @@ static const tm_cell *period_cell(
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
     if (row >= 0) return &fold->cells[row];
     if (fold->file_count == 0 || start == LEVEL_START) return NULL;
-    int64_t file = find_unit(fold->files, 0, fold->file_count, (tm_unit_name){metric << 1 | 1, account, start}, &row);
+    int64_t file = find_filed_unit(fold, (tm_unit_name){metric << 1 | 1, account, start}, &row);
     *is_damaged |= file == DAMAGED;
     return file < 0 ? NULL : record_of(&fold->files[file], row);
 }
@@ -144,7 +144,7 @@ static bool add_overflow(merging *m, const tm_cell *head) {
 /* Add a day from the newest file that has it. Return false for damage. */
 static bool add_filed_day(merging *m, const tm_fold *fold, tm_unit_name unit) {
     int64_t first;
-    int64_t number = find_unit(fold->files, 0, fold->file_count, unit, &first);
+    int64_t number = find_filed_unit(fold, unit, &first);
     if (number < 0) return number != DAMAGED;
     const tm_unit_file *file = &fold->files[number];
     int64_t length = unit_length(file, first);

@@ -18,8 +18,14 @@ static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touche
     return touched < (is_over ? cut->over : cut->open);
 }
 
+/* Whether a unit leaves memory by its age. */
+static bool is_old(const tm_cut *cut, const tm_cell *cell, int64_t ends) {
+    if (cell->combination != PERIOD) return max_i64(cell->start, 0) < cut->days_before;
+    return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cut->own_months_before : ends <= cut->periods_until;
+}
+
 static tm_interval interval_of(const tm_schemas *schemas, const tm_cell *cell) {
-    if (cell->combination == PERIOD && cell->start < OWN_MONTH / 2) { /* the end matters only roughly */
+    if (cell->combination == PERIOD && is_own_month(cell->start)) { /* the end matters only roughly */
         int64_t start = cell->start & INT64_MAX;
         return (tm_interval){start, min_i64(start, TIME_END - OWN_MONTH_NS_MAX) + OWN_MONTH_NS_MAX};
     }
@@ -108,7 +114,9 @@ int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t
         bool is_set = schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
         measured unit = measure_unit(fold, cell, row, is_set, set_sizes, size_count);
         if (unit.length == 0 || unit.length > unit_records_max) continue;
-        if (!is_cold(cut, is_set, interval_of(schemas, cell).end, unit.touched)) continue;
+        int64_t ends = interval_of(schemas, cell).end;
+        if (!is_cold(cut, is_set, ends, unit.touched) && !is_old(cut, cell, ends)) continue;
+        if (is_dropped(fold, name_of(cell))) continue; /* it was made later, and would vanish in a file */
         if (counts[0] + unit.length > record_room || counts[1] == unit_room) return row;
         bool is_period = cell->combination == PERIOD;
         units[counts[1]++] = (tm_unit){
@@ -212,10 +220,71 @@ int64_t tm_evict_units(const tm_fold *fold, const tm_schemas *schemas, const tm_
     int64_t evicted = 0;
     for (int64_t i = first; i < end; i++) {
         int64_t row = find_unit_in_memory(fold, schemas, units[i].name);
-        if (row < 0) continue;
+        if (row < 0 || is_dropped(fold, units[i].name)) continue;
         const tm_cell *record = &records[units[i].first];
         evicted += units[i].name.kind & 1 ? evict_period(fold, schemas, row, &units[i], record, entry_rows)
                                           : evict_day(fold, row, record);
     }
     return evicted;
+}
+
+/* ---------------------------------------------------------------- retention */
+
+static bool is_row_below(const tm_fold *fold, int64_t row, const tm_floors *floors, int64_t count) {
+    return fold->cells[row].key != FREE_CELL && is_below_floors(floors, count, name_of(&fold->cells[row]));
+}
+
+static void drop_cell(const tm_fold *fold, int64_t row) {
+    const tm_cell *cell = &fold->cells[row];
+    if (cell->combination == PERIOD) {
+        if (cell->thresholds > 0) free_threshold_rows(fold, (int64_t)cell->threshold_row - 1, cell->thresholds);
+    } else if ((cell->aux & CELL_HEAD) && cell->combination != NO_COMBINATION) {
+        int64_t key = cell_key(cell->metric, HEAD_KEY);
+        unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
+    }
+    unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
+    free_cell_row(fold, row);
+}
+
+bool tm_drop_units(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
+    tm_counters *counters = fold->counters;
+    int64_t hidden[2] = {0, 0};
+    for (int64_t row = 0; fold->file_count > 0 && row < counters->cells; row++)
+        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_unit(fold, row, hidden)) return false;
+    counters->spilled += hidden[0];
+    counters->spilled_members += hidden[1];
+    for (int64_t row = 0; row < counters->members; row++) {
+        const tm_member *member = &fold->members[row];
+        if (is_free_member(member) || !is_row_below(fold, member->owner, floors, floor_count)) continue;
+        unindex_row(&fold->member_index, member_hash(member->owner, member->lo, member->hi, fold->seed), row);
+        free_member_row(fold, row);
+    }
+    for (int64_t row = 0; row < counters->cells; row++)
+        if (is_row_below(fold, row, floors, floor_count)) drop_cell(fold, row);
+    return true;
+}
+
+/* ---------------------------------------------------------------- snapshots */
+
+int64_t tm_copy_used_rows(const tm_fold *fold, tm_cell *cells, tm_member *members, tm_total *rows, uint32_t *new_rows) {
+    int64_t count = 0, row_count = 0;
+    for (int64_t row = 0; row < fold->counters->cells; row++) {
+        new_rows[row] = (uint32_t)count;
+        if (fold->cells[row].key != FREE_CELL) cells[count++] = fold->cells[row];
+    }
+    for (tm_cell *cell = cells; cell < cells + count; cell++) {
+        if (cell->combination != PERIOD) {
+            if (cell->next != 0) cell->next = new_rows[next_in_day(cell)] + 1;
+        } else if (cell->thresholds > 0) {
+            memcpy(rows + row_count, &fold->rows[cell->threshold_row - 1], cell->thresholds * sizeof *rows);
+            cell->threshold_row = (uint32_t)(row_count + 1);
+            row_count += cell->thresholds;
+        }
+    }
+    for (int64_t row = 0; row < fold->counters->members; row++) {
+        if (is_free_member(&fold->members[row])) continue;
+        *members = fold->members[row];
+        members++->owner = new_rows[fold->members[row].owner];
+    }
+    return row_count;
 }

@@ -653,12 +653,22 @@ typedef struct {
     const tm_unit_block *blocks;
     int64_t records;
     int64_t block_count;
-    const tm_unit_name *index; /* the first unit of each block */
-    const uint64_t *filter;    /* lines of eight words */
+    const tm_unit_name *index; /* the first unit of each block; only a hint, which the blocks confirm */
+    const uint64_t *filter;    /* lines of eight words, verified; NULL: the file is cold, and every unit passes */
     int64_t filter_lines;
     int64_t first_start[2];
     int64_t last_start[2];
+    int64_t month_kind;  /* 1: it has days of one month, 2: periods of one month; 0: it is unsorted */
+    int64_t month_start; /* the starts of that month's units, half-open */
+    int64_t month_end;
 } tm_unit_file;
+
+/* The lowest starts of a metric's units that retention has kept; 0: it has kept all. */
+typedef struct {
+    int64_t days;
+    int64_t periods;
+    int64_t own_months; /* without the bit OWN_MONTH */
+} tm_floors;
 
 /* The state of one partition that events change, except for the dimensions. */
 typedef struct {
@@ -670,8 +680,10 @@ typedef struct {
     tm_total *rows; /* the totals at which thresholds fire next */
     tm_alert *alerts;
     tm_counters *counters;
-    const tm_unit_file *files; /* the newest first */
+    const tm_unit_file *files; /* by kind and month, then the unsorted ones; of those with a unit the newest is first */
     int64_t file_count;
+    const tm_floors *floors; /* by slot; units below them count as missing in files */
+    int64_t floor_count;
     uint64_t seed; /* of the hashes of cells and members */
 } tm_fold;
 
@@ -1349,15 +1361,11 @@ TM_LONG int64_t tm_load_unit(
  * [first_start, end_start). `copy` is a state without an index. Return the record to go on with if it is full. */
 TM_LONG int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record, int64_t end,
     int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count, const tm_fold *copy);
-/* Copy an account's units with the starts [first, count) that are in a file and not in memory; without `is_whole` only
- * their first cells. Return `count`, the place of a start whose unit needs more room than `copy` has, or -1. */
-TM_LONG int64_t tm_copy_account_units(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account,
-    const int64_t *starts, int64_t first, int64_t count, int64_t combination_count, bool is_whole, const tm_fold *copy);
 /* Write two numbers for each of the first rows of cells that begins a unit which a file has, too: the cells and the entries of
  * its set there. Return false if a file is damaged. */
 TM_LONG bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts);
-/* Return the first record from `record` on, which isn't the first of all, that begins a unit, or `end`. */
-TM_LONG int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t end);
+/* Return a file's first record of `kind` or a later kind; the number of its records if there is none. */
+TM_LONG int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind);
 
 /* Return the first of the blocks [first, end) of a file that is damaged, also in its padding; -1 if none is. */
 TM_LONG int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end);
@@ -1390,6 +1398,9 @@ typedef struct {
     int64_t log_time;
     int64_t over;
     int64_t open;
+    int64_t days_before;       /* also cold, however they were touched: days that start before this time, */
+    int64_t periods_until;     /* periods that have ended by this time, */
+    int64_t own_months_before; /* and own months that start before this time; 0: none */
 } tm_cut;
 
 /* Write for some rows when their period or day ends, and the offset that last touched them; -1: they must stay. */
@@ -1410,6 +1421,14 @@ TM_LONG void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end
 /* Remove those of the units [first, end) that are unchanged since they were copied. Return how many. */
 TM_LONG int64_t tm_evict_units(const tm_fold *fold, const tm_schemas *schemas, const tm_unit *units, int64_t first,
     int64_t end, const tm_cell *records, const int64_t *entry_rows);
+
+/* Remove the units below some floors from memory, for good. The caller then makes these floors the fold's. The copies of such
+ * units in files count as spilled until their files go. Return false, with nothing changed, if a file is damaged. */
+TM_LONG bool tm_drop_units(const tm_fold *fold, const tm_floors *floors, int64_t floor_count);
+/* Copy the cells, entries of sets and rows of thresholds that are in use, without the freed ones between them. `new_rows` is room
+ * for a number for each row of cells. Return the number of rows of thresholds. */
+TM_LONG int64_t tm_copy_used_rows(
+    const tm_fold *fold, tm_cell *cells, tm_member *members, tm_total *rows, uint32_t *new_rows);
 
 /* What a file that is being made has so far. */
 typedef struct {

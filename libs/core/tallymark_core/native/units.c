@@ -40,8 +40,10 @@ void add_to_unit_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
     for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9) line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
 }
 
-/* Return the first record of a unit in a file; -1 if the file lacks it, DAMAGED if a block on the way is damaged. */
-static int64_t search_file(const tm_unit_file *file, tm_unit_name unit) {
+/* Return the first record that isn't before a unit; DAMAGED if a block on the way, or the index, is damaged.
+ *
+ * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it alone. */
+static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
     int64_t low = 0, high = file->block_count;
     while (low < high) {
         int64_t middle = (low + high) >> 1;
@@ -52,8 +54,8 @@ static int64_t search_file(const tm_unit_file *file, tm_unit_name unit) {
     }
     int64_t block = low;
     if (block > 0) { /* the unit may begin in the block before */
-        if (!is_sound(file, block - 1)) return DAMAGED;
         low = (block - 1) * UNIT_BLOCK_RECORDS;
+        if (!is_sound(file, block - 1) || !is_unit_before(name_of(record_of(file, low)), unit)) return DAMAGED;
         int64_t end = high = min_i64(low + UNIT_BLOCK_RECORDS, file->records);
         while (low < high) {
             int64_t middle = (low + high) >> 1;
@@ -62,27 +64,59 @@ static int64_t search_file(const tm_unit_file *file, tm_unit_name unit) {
             else
                 high = middle;
         }
-        if (low < end && is_same_unit(name_of(record_of(file, low)), unit)) return low;
+        if (low < end || block == file->block_count) return low;
     }
-    if (block == file->block_count || !is_same_unit(file->index[block], unit)) return -1;
-    return is_sound(file, block) ? block * UNIT_BLOCK_RECORDS : DAMAGED;
+    return is_sound(file, block) && !is_unit_before(name_of(record_of(file, low)), unit) ? low : DAMAGED;
 }
 
-int64_t find_unit(const tm_unit_file *files, int64_t first, int64_t end, tm_unit_name unit, int64_t *record) {
-    uint64_t hash = unit_hash(unit);
+int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind) {
+    return first_from(file, (tm_unit_name){kind, 0, INT64_MIN});
+}
+
+/* Search the files of a range, as `find_filed_unit` does. */
+static int64_t search_files(const tm_unit_file *files, tm_interval range, tm_unit_name unit, int64_t *record) {
     int64_t kind = unit.kind & 1;
-    for (int64_t number = first; number < end; number++) {
-        int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? first + end - 1 - number : number;
-        if (unit.start < files[f].first_start[kind] || unit.start > files[f].last_start[kind]) continue;
-        if (!passes_filter(&files[f], hash)) continue;
-        *record = search_file(&files[f], unit);
-        if (*record >= 0) return f;
-        if (*record != DAMAGED) continue;
-        *record = f;
-        return DAMAGED;
+    for (int64_t number = range.start; number < range.end; number++) {
+        int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? range.start + range.end - 1 - number : number;
+        const tm_unit_file *file = &files[f];
+        if (unit.start < file->first_start[kind] || unit.start > file->last_start[kind]) continue;
+        if (file->filter && !passes_filter(file, unit_hash(unit))) continue;
+        *record = first_from(file, unit);
+        if (*record == DAMAGED) {
+            *record = f;
+            return DAMAGED;
+        }
+        if (*record < file->records && is_same_unit(name_of(record_of(file, *record)), unit)) return f;
     }
     *record = -1;
     return -1;
+}
+
+tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit) {
+    int64_t kind = (unit.kind & 1) + 1, low = 0, high = count;
+    while (low < high) {
+        int64_t middle = (low + high) >> 1;
+        const tm_unit_file *file = &files[middle];
+        if (file->month_kind == kind ? file->month_end <= unit.start : file->month_kind != 0 && file->month_kind < kind)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    while (high < count && files[high].month_kind == kind && files[high].month_start <= unit.start) high++;
+    return (tm_interval){low, high};
+}
+
+/* Search the first `count` files, as `find_filed_unit` does. */
+static int64_t find_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit, int64_t *record) {
+    int64_t found = search_files(files, files_of_unit(files, count, unit), unit, record);
+    if (found != -1) return found;
+    int64_t unsorted = count;
+    while (unsorted > 0 && files[unsorted - 1].month_kind == 0) unsorted--;
+    return search_files(files, (tm_interval){unsorted, count}, unit, record);
+}
+
+int64_t find_filed_unit(const tm_fold *fold, tm_unit_name unit, int64_t *record) {
+    return find_unit(fold->files, is_dropped(fold, unit) ? 0 : fold->file_count, unit, record);
 }
 
 int64_t unit_length(const tm_unit_file *file, int64_t record) {
@@ -201,12 +235,13 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
         if (length < 0) return -1;
         tm_unit_name unit = name_of(record_of(source, record));
         if (unit.kind >> 1 >= schemas->count) return -1;
-        if ((kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start) {
+        bool is_asked = (kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start;
+        if (is_asked && !is_dropped(fold, unit)) {
             int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_A_RECORD;
             if (used + length > copy->cell_room) return used > 0 ? record : -1;
             int64_t newer = -1, ignored;
             bool is_in_memory = find_unit_in_memory(fold, schemas, unit) >= 0;
-            if (!is_in_memory) newer = find_unit(fold->files, 0, file, unit, &ignored);
+            if (!is_in_memory) newer = find_unit(fold->files, file, unit, &ignored);
             if (newer == DAMAGED) return -1;
             if (!is_in_memory && newer < 0 && load_unit(copy, source, record, length, 0, combination_count, false) < 0)
                 return -1;
@@ -216,50 +251,28 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
     return record;
 }
 
-bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts) {
-    for (int64_t row = 0; row < rows; row++) {
-        const tm_cell *cell = &fold->cells[row];
-        if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) continue;
-        int64_t first;
-        int64_t file = find_unit(fold->files, 0, fold->file_count, name_of(cell), &first);
-        if (file == -1) continue;
-        int64_t length = file == DAMAGED ? DAMAGED : unit_length(&fold->files[file], first);
-        if (length < 0) return false;
-        for (int64_t record = first; record < first + length; record++) {
-            const tm_cell *found = record_of(&fold->files[file], record);
-            if (found->combination == MEMBERS_RECORD)
-                counts[2 * row + 1] += ((found->links & 0xFF) != 0) + ((found->links & 0xFF00) != 0);
-            else if (found->combination != THRESHOLDS_RECORD)
-                counts[2 * row]++;
-        }
+bool count_hidden_unit(const tm_fold *fold, int64_t row, int64_t *counts) {
+    const tm_cell *cell = &fold->cells[row];
+    if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) return true;
+    int64_t first;
+    int64_t file = find_filed_unit(fold, name_of(cell), &first);
+    if (file == -1) return true;
+    int64_t length = file == DAMAGED ? DAMAGED : unit_length(&fold->files[file], first);
+    if (length < 0) return false;
+    for (int64_t record = first; record < first + length; record++) {
+        const tm_cell *found = record_of(&fold->files[file], record);
+        if (found->combination == MEMBERS_RECORD)
+            counts[1] += ((found->links & 0xFF) != 0) + ((found->links & 0xFF00) != 0);
+        else if (found->combination != THRESHOLDS_RECORD)
+            counts[0]++;
     }
     return true;
 }
 
-int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t end) {
-    const tm_unit_file *source = &fold->files[file];
-    if (!is_sound(source, (record - 1) / UNIT_BLOCK_RECORDS)) return DAMAGED;
-    if (!is_sound(source, record / UNIT_BLOCK_RECORDS)) return DAMAGED;
-    int64_t length = unit_length(source, record - 1);
-    return length < 0 ? DAMAGED : min_i64(record - 1 + length, end);
-}
-
-int64_t tm_copy_account_units(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account,
-    const int64_t *starts, int64_t first, int64_t count, int64_t combination_count, bool is_whole,
-    const tm_fold *copy) {
-    for (int64_t place = first; place < count; place++) {
-        tm_unit_name unit = {kind, account, starts[place]};
-        if (find_unit_in_memory(fold, schemas, unit) >= 0) continue;
-        int64_t record;
-        int64_t file = find_unit(fold->files, 0, fold->file_count, unit, &record);
-        if (file == DAMAGED) return -1;
-        if (file < 0) continue;
-        int64_t length = is_whole ? unit_length(&fold->files[file], record) : 1;
-        if (length < 0) return -1;
-        if (copy->counters->cells + length > copy->cell_room) return place;
-        if (load_unit(copy, &fold->files[file], record, length, 0, combination_count, false) < 0) return -1;
-    }
-    return count;
+bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts) {
+    for (int64_t row = 0; row < rows; row++)
+        if (!count_hidden_unit(fold, row, counts + 2 * row)) return false;
+    return true;
 }
 
 int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end) {
@@ -273,7 +286,7 @@ int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end) {
 
 bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_name unit, bool is_set) {
     int64_t record;
-    int64_t file = find_unit(fold->files, 0, fold->file_count, unit, &record);
+    int64_t file = find_filed_unit(fold, unit, &record);
     if (file == -1) return true;
     int64_t length = -1;
     if (file == DAMAGED) {

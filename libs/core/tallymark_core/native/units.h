@@ -7,8 +7,8 @@
  *                   a record with the combination MEMBERS_RECORD for every two entries of its set
  *     of a day      the head's cell, with its flags; then the cells of the other combinations
  *
- * Files are sorted by units. Every use of a block checks its checksum. A look-up goes through a file's range of starts, a
- * filter, and an index of the blocks' first units.
+ * Files are sorted by units. Every use of a block checks its checksum. A look-up finds the files of the unit's month
+ * by binary search, and goes through each file's range of starts, its filter, and an index of the blocks' first units.
  */
 #ifndef TM_UNITS_H
 #define TM_UNITS_H
@@ -32,6 +32,22 @@ static inline bool is_unit_before(tm_unit_name a, tm_unit_name b) {
     if (a.kind != b.kind) return a.kind < b.kind;
     if (a.account != b.account) return a.account < b.account;
     return a.start < b.start;
+}
+
+static inline bool is_own_month(int64_t start) {
+    return start < OWN_MONTH / 2;
+}
+
+/* Whether retention has deleted a unit. */
+static inline bool is_below_floors(const tm_floors *floors, int64_t count, tm_unit_name unit) {
+    if (unit.kind >> 1 >= count) return false;
+    const tm_floors *own = &floors[unit.kind >> 1];
+    if (is_own_month(unit.start)) return (unit.start & INT64_MAX) < own->own_months;
+    return max_i64(unit.start, 0) < (unit.kind & 1 ? own->periods : own->days);
+}
+
+static inline bool is_dropped(const tm_fold *fold, tm_unit_name unit) {
+    return is_below_floors(fold->floors, fold->floor_count, unit);
 }
 
 /* Files hold it in their filters: it must not change. */
@@ -61,9 +77,16 @@ int64_t block_checksum(const tm_unit_block *block, int64_t number);
 
 bool is_sound(const tm_unit_file *file, int64_t block);
 
-/* Return the newest of the files [first, end) that has a unit, -1 if none has; DAMAGED if a damaged block hides the answer.
+/* Return the numbers of the files of a unit's month, among the first `count` files. Unsorted files may have the unit, too. */
+tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit);
+
+/* Return the newest file that has a unit, -1 if none has; DAMAGED if a damaged block hides the answer.
  * `record` becomes the unit's first record there; for DAMAGED the file's number. */
-int64_t find_unit(const tm_unit_file *files, int64_t first, int64_t end, tm_unit_name unit, int64_t *record);
+int64_t find_filed_unit(const tm_fold *fold, tm_unit_name unit, int64_t *record);
+
+/* Add to two counts the cells and the entries of sets that files have of the unit whose first cell is in memory at a row.
+ * Return false if a file is damaged. */
+bool count_hidden_unit(const tm_fold *fold, int64_t row, int64_t *counts);
 
 /* Return how many records the unit has that begins with `record`, in a block that was checked; DAMAGED as above. */
 int64_t unit_length(const tm_unit_file *file, int64_t record);

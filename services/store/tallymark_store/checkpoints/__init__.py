@@ -9,6 +9,7 @@ On disk:
     id_files                files of event ids
     spilled_files           files of cells and alert records
     month_writer            files of month records
+    record_bins             sorts records of cells into months, through a temporary file
     incoming_checkpoint     the files of an incoming snapshot
     wal_start               the saved log state at which recovery begins
     integrity               detects damage in these files
@@ -29,5 +30,5 @@ While the store is serving:
     log_recycler            drops the part of the log that checkpoints and archives cover
     erasure_purge           removes the data of erased accounts from the store's files
     id_spiller              spills event ids (`id_budget`); `id_merger` merges their files, `id_damage` handles damaged files
-    spiller                 spills cells and alert records (`spill_writer`); `spill_merger` merges their files
+    spiller                 spills cells and alert records, by age and for memory (`spill_writer`); `spill_merger` merges their files
 """

@@ -5,7 +5,7 @@ A partition's folder holds::
     MANIFEST              lists the files of the newest checkpoint (a container with one MessagePack part)
     state-<offset>        cells, sets, thresholds, alerts, schemas, producer windows, recent outcomes, times
     ids-<from>-<to>       remembered ids of the events in [from, to) (`partition.dedup.id_file`)
-    cells-...             spilled cells (`spiller`)
+    cells-...             spilled cells, of one month each (`spiller`)
     alerts-...            spilled alert records, which are the oldest
     month-..., texts-...  month records, such as closed bills (`month_writer`)
     in-...                files of an incoming snapshot (`incoming_checkpoint`)
@@ -37,8 +37,10 @@ FORMAT_VERSION = 3
 CELLS_FORMAT_VERSION = 4
 MONTHS_FORMAT_VERSION = 5  # likewise, of a manifest with month files
 MONTH_FILES_MAX = 8_192  # of a partition, in a snapshot
-CELL_FILES_MAX = 128  # of a partition
-ALERT_FILES_MAX = 256  # of a partition
+CELL_FILES_MAX = 8_192  # of a partition; more than twice the number of month keys
+ALERT_FILES_MAX = 2_048  # of a partition
+# Of each of both kinds, while a log's rules allow replicas of earlier releases, which refuse larger snapshots.
+EARLIER_FILES_MAX = 128
 # A checkpoint joins more files into one; where it has no room for that, it lists up to twice as many.
 ID_FILES_MAX = 32
 MEMBERSHIPS_MAX = 16  # in a manifest: the last ones
@@ -67,7 +69,7 @@ class Manifest(msgspec.Struct, frozen=True):
     epoch: int = 0  # of the last record below `offset`
     # Memberships below `offset`, ascending: where the record lies (-1: the founding one), (node id, copy id).
     memberships: list[tuple[int, list[tuple[str, str]]]] = []
-    cell_files: list[str] = []  # cells that the state file lacks; the newest file first
+    cell_files: list[str] = []  # cells that the state file lacks; in the order of `SpilledFiles`
     alert_files: list[str] = []  # alert records that the state file lacks; the oldest file first
     month_files: list[str] = []  # by month; the oldest file of a month first
 

@@ -6,19 +6,22 @@ Both spilling and merging write such files while the store is serving.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.disk import Disk
+from tallymark_runtime.disk import Disk, DiskError, File
 from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
 from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
 from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.ports import Offload
+from tallymark_store.fold import cell_months
 from tallymark_store.fold.alert_files import AlertFile
-from tallymark_store.fold.unit_files import SpilledFile
+from tallymark_store.fold.unit_files import SpilledFile, merged_records
 from tallymark_store.partition.folder import folder
+from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -64,7 +67,9 @@ class SpillWriter:
         if self._partitions.get(partition.partition) is not partition or partition.error is not None:
             raise UnavailableError(f"this replica of partition {partition.partition} was discarded")
 
-    def cells(self, partition: Partition, *what: Any) -> contextlib.AbstractAsyncContextManager[SpilledFile]:
+    def cells(
+        self, partition: Partition, *what: Any, is_warm: bool = False
+    ) -> contextlib.AbstractAsyncContextManager[SpilledFile]:
         """Write a file of units, and yield it; `what` are the last arguments of `write_cells`.
 
         The block gives the file to the fold, before its first await.
@@ -74,7 +79,53 @@ class SpillWriter:
             DamagedError: a file that is merged is damaged.
             UnavailableError: the copy was discarded meanwhile.
         """
-        return self._written(partition, cells_name, write_cells, *what)
+
+        def write(*arguments: Any) -> SpilledFile:
+            file = write_cells(*arguments)
+            if is_warm:
+                file.warm_up()
+            return file
+
+        return self._written(partition, cells_name, write, *what)
+
+    @contextlib.asynccontextmanager
+    async def cells_by_month(
+        self, partition: Partition, files: Sequence[SpilledFile]
+    ) -> AsyncIterator[list[SpilledFile]]:
+        """Write the units of some files, the newest first, to a file for each month, and yield these. As `cells`."""
+        number = partition.partition
+
+        def fill(disk: Disk, name: str, bins: RecordBins) -> None:
+            self._room.check(disk, name, 2 * sum(file.file_bytes for file in files))
+            for records in merged_records(number, files):
+                bins.add(cell_months.keys_of_records(records), records)
+
+        async with contextlib.AsyncExitStack() as stack:
+            disk, name = self._disk.at(folder(number)), self._name(cells_name)
+            stack.enter_context(self._pins.pinned(number, [name]))
+            scratch = await self._offload(disk.create, name)
+            bins, written, unwanted = RecordBins(scratch), [], [name]
+            try:
+                await to_the_end(self._offload(fill, disk, name, bins))
+                for key in bins.numbers:
+                    new, count = self._name(cells_name), bins.count(key)
+                    stack.enter_context(self._pins.pinned(number, [new]))
+                    unwanted.append(new)
+                    what = bins.pieces(key), count, count, self._room
+                    written.append(await to_the_end(self._offload(write_cells, disk, new, number, *what)))
+                del unwanted[1:]
+            except DamagedError:
+                self.check(partition)
+                raise
+            finally:
+                await self._offload(_discard, disk, scratch, unwanted)
+            await partition.hold.wait()
+            self.check(partition)
+            yield written
+
+    def _name(self, name_of: Callable[[int, int], str]) -> str:
+        self._count += 1
+        return name_of(self._token, self._count)
 
     def alerts(self, partition: Partition, *what: Any) -> contextlib.AbstractAsyncContextManager[AlertFile]:
         """Write a file of alert records, and yield it; `what` are the last arguments of `write_alerts`. As `cells`."""
@@ -85,8 +136,7 @@ class SpillWriter:
         self, partition: Partition, name_of: Callable[[int, int], str], write: Callable[..., F], *what: Any
     ) -> AsyncIterator[F]:
         number = partition.partition
-        self._count += 1
-        name = name_of(self._token, self._count)
+        name = self._name(name_of)
         with self._pins.pinned(number, [name]):
             try:
                 disk = self._disk.at(folder(number))
@@ -98,3 +148,11 @@ class SpillWriter:
                 self.check(partition)
                 raise
             yield file
+
+
+def _discard(disk: Disk, scratch: File, names: list[str]) -> None:
+    """Close a temporary file, and remove files. A file that can't be removed goes with the other unlisted files."""
+    scratch.close()
+    for name in names:
+        with contextlib.suppress(DiskError):
+            disk.remove(name)

@@ -12,7 +12,7 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_runtime.disk import ByteArray, Disk
+from tallymark_runtime.disk import ByteArray, Disk, File
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints.checkpoint import CheckpointError, open_file
 from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
@@ -30,6 +30,8 @@ F = TypeVar("F")  # a file as it is read
 
 MERGED_FILES = 8  # neighbours of about one size are merged when there are so many
 _SIZES = 8  # files are of about one size up to this factor
+_ABSORBED_SHARE = 4  # an ended month's file is written again when newer files have this part of its size
+_SMALL_RECORDS = 256  # a file with no more records is always written again
 
 
 def write_cells(
@@ -105,23 +107,23 @@ def _write(
 
 def open_cells(disk: Disk, name: str, partition: int) -> SpilledFile:
     """Open a file of units. Raises CheckpointError where it is missing or damaged."""
-    return _open(disk, name, partition, SpilledFile)
+    return _open(disk, name, lambda file: SpilledFile(name, file.map(), partition, file.read))
 
 
 def open_alerts(disk: Disk, name: str, partition: int) -> AlertFile:
     """Open a file of alert records. Raises CheckpointError where it is missing or damaged."""
-    return _open(disk, name, partition, AlertFile)
+    return _open(disk, name, lambda file: AlertFile(name, file.map(), partition, file.read))
 
 
 def open_month_file(disk: Disk, name: str, partition: int) -> MonthFile:
     """Open a month file. Raises CheckpointError where it is missing or damaged."""
-    return _open(disk, name, partition, MonthFile)
+    return _open(disk, name, lambda file: MonthFile(name, file.map(), partition))
 
 
-def _open(disk: Disk, name: str, partition: int, kind: Callable[[str, npt.NDArray[np.uint8], int], F]) -> F:
+def _open(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
     file = open_file(disk, name)
     try:
-        return kind(name, file.map(), partition)
+        return kind(file)
     except SpilledFileError as error:
         raise CheckpointError(str(error)) from None
     finally:
@@ -129,7 +131,7 @@ def _open(disk: Disk, name: str, partition: int, kind: Callable[[str, npt.NDArra
 
 
 def mergeable(
-    files: Sequence[F], size: Callable[[F], int], *, files_max: int, total_max: int = 2**63
+    files: Sequence[F], size: Callable[[F], int], *, files_max: int = 2**63, total_max: int = 2**63
 ) -> list[F]:
     """Return neighbours that are to be merged; none where there are not enough of about one size.
 
@@ -137,7 +139,7 @@ def mergeable(
     `MERGED_FILES` that there are.
 
     Args:
-        files: of one partition, by age.
+        files: of one partition, by age; of cells, those of one month.
         size: how many records a file has.
         files_max: how many files there may be. Half of that, and neighbours of any size are merged.
         total_max: how many records a merged file may have.
@@ -148,6 +150,20 @@ def mergeable(
         alike = runs
     # The smallest run first: where the disk has no room for a large merge, small ones go on.
     return list(min(alike, key=lambda run: sum(size(file) for file in run), default=[]))
+
+
+def settling(files: Sequence[SpilledFile]) -> list[SpilledFile]:
+    """Return the newest files of an ended month that are to be merged; none where the files can stay.
+
+    Afterwards each file is several times as large as all newer ones together. So a month has few files, and late events don't
+    make a backup store its large file again.
+    """
+    newer = end = 0
+    for place, file in enumerate(files):
+        if place and file.records <= max(_ABSORBED_SHARE * newer, _SMALL_RECORDS):
+            end = place + 1
+        newer += file.records
+    return list(files[:end])
 
 
 def _is_alike(sizes: list[int], total_max: int) -> bool:

@@ -1,13 +1,16 @@
 """Spills cells and alert records from memory to files, so that memory use is bounded however long the history is.
 
-All partitions of a store share one budget. When their cells exceed it, the coldest cells are spilled until usage is down to 80 %
+A month's cells and alert records are spilled some time after its end (`cell_months.Ages`), on every replica and whatever the
+memory. That is looked at after a start, and then once a day.
+
+All partitions of a store also share one budget. When their cells exceed it, the coldest cells are spilled until usage is down to 80 %
 of the budget, in steps of limited size (ADR 12):
 
 1. cold units are copied to a buffer, in slices, yielding to the event loop in between;
-2. a thread sorts them, writes them to a file next to the partition's checkpoint, and syncs it;
-3. the fold receives the file, and the units that haven't changed meanwhile are evicted from memory, in slices.
+2. a thread sorts them, writes a file for each of their months next to the partition's checkpoint, and syncs it;
+3. the fold receives the files, and the units that haven't changed meanwhile are evicted from memory, in slices.
 
-A spilled cell takes about 100 bytes of disk and 2 bytes of memory.
+A spilled cell takes about 100 bytes of disk and 2 bytes of memory until its month is old.
 
 Alert records have a separate budget. They never change, and readers want the newest, so the oldest are spilled. `spill_merger`
 merges the files. A file stays for as long as the fold, the newest checkpoint or a pin needs it (`Manifests.remove_unlisted`).
@@ -18,18 +21,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import NamedTuple
 
 import numpy as np
 
+from tallymark_core.layouts import Cut, Unit
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spill_merger import SpillMerger
 from tallymark_store.checkpoints.spill_writer import SpillWriter
 from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold import cold_units
+from tallymark_store.fold import Fold, cell_months, cold_units, rules
 from tallymark_store.fold.alert_files import in_pieces
 from tallymark_store.fold.thresholds import ALERT_BYTES
 from tallymark_store.fold.unit_files import PIECE_RECORDS, Piece
@@ -47,6 +53,15 @@ GROWTH = 1.05  # cells that can't spill are tried again when they take so much m
 WAITS_MAX = 240  # or after so many turns: some of them may be of periods that have ended
 SLICE_ROWS = 1 << 15  # are looked at between two turns of the loop
 SLICE_RECORDS = 1 << 14  # leave memory between two turns of the loop
+AGING_RETRY_NS = 60_000_000_000  # after the disk has refused the files of an old month
+
+
+class Aging(NamedTuple):
+    """How a store spills by age."""
+
+    ages: cell_months.Ages
+    clock: Clock
+    on_shrunk: Callable[[int], None]  # told the number of a partition whose next checkpoint is smaller
 
 
 class Spilling:
@@ -61,6 +76,7 @@ class Spilling:
         token: of this process: no two lives of a store give their files the same names.
         offload: runs what waits for the disk.
         on_damage: told that a partition's file is damaged.
+        aging: None: only budgets make anything spill.
         reserve_bytes: of the disk, that are left to others.
 
     Attributes:
@@ -80,13 +96,20 @@ class Spilling:
         token: int,
         offload: Offload,
         on_damage: Callable[[Partition, DamagedError], None],
+        aging: Aging | None = None,
         reserve_bytes: int = 0,
     ) -> None:
         self.spilled_units = self.spilled_alerts = 0
         self._writer = SpillWriter(
             partitions, disk, pins, token=token, reserve_bytes=reserve_bytes, offload=offload
         )
-        self.merger = SpillMerger(self._writer, self._on_unavailable)
+        self.merger = SpillMerger(self._writer, self._on_unavailable, offload)
+        self._aging = aging
+        self._offload = offload
+        self._lock = asyncio.Lock()  # of all changes of files
+        # By partition: the fold that was last spilled by age, the interval of that time, and its cut.
+        self._aged: dict[int, tuple[Fold, int, list[int]]] = {}
+        self._aging_retry_ns = 0
         self._partitions = partitions
         self._budget_bytes = budget_bytes
         self._alert_budget_bytes = alert_budget_bytes
@@ -100,9 +123,10 @@ class Spilling:
         while True:
             await pace.pause(POLL_S, self.spilled_units + self.spilled_alerts + self.merger.count)
             has_failed = False
-            for step in (self.relieve, self.relieve_alerts, self._merge):  # a failure stops no other step
-                try:
-                    await step()
+            for step in (self.relieve, self.relieve_alerts, self._shed_old, self._merge):
+                try:  # a failure stops no other step
+                    async with self._lock:
+                        await step()
                 except DiskError as error:
                     _log.warning("cells could not be spilled: %s", error)
                     has_failed = True
@@ -140,6 +164,62 @@ class Spilling:
                 self._on_unavailable(partition, error)
         if refused is not None:
             raise refused
+
+    # ------------------------------------------------------------ by age
+
+    async def catch_up(self) -> None:
+        """Spill at once what is old by now. A test clock asks for that."""
+        async with self._lock:
+            await self._shed_old()
+
+    async def _shed_old(self) -> None:
+        aging = self._aging
+        if aging is None or aging.clock.monotonic_ns() < self._aging_retry_ns:
+            return
+        now_ns = aging.clock.now_ns()
+        cut, interval = aging.ages.cut(now_ns), now_ns // aging.ages.interval_ns
+        self._aged = {
+            number: aged
+            for number, aged in self._aged.items()
+            if number in self._partitions and aged == (self._partitions[number].fold, interval, cut.tolist())
+        }
+
+        async def shed(partition: Partition) -> None:
+            number, fold = partition.partition, partition.fold
+            if fold.rules.version < rules.AGES or (number in self._aged and not fold.state.has_dropped):
+                return
+            before = fold.state.spilled.names, fold.alerts.files.names
+            await self._shed(partition, cut)
+            self._aged[number] = fold, interval, cut.tolist()
+            if before != (fold.state.spilled.names, fold.alerts.files.names):
+                aging.on_shrunk(number)
+
+        try:
+            await self._each(shed)
+        except DiskError as error:  # not raised: spilling for memory must not pause
+            _log.warning("ended months could not be spilled: %s", error)
+            self._aging_retry_ns = aging.clock.monotonic_ns() + AGING_RETRY_NS
+
+    async def _shed(self, partition: Partition, cut: cold_units.Ints) -> None:
+        """Spill a partition's old months, settle their files, and keep the filters of the other months only."""
+        fold = partition.fold
+        await self.spill_below(partition, cut, is_warm=False)
+        while count := fold.alerts.oldest_month(int(cut[Cut.PERIODS_UNTIL])):
+            if not await self._spill_alerts(partition, count):
+                break
+        await self.merger.settle(partition, cut)
+        for file in list(fold.state.spilled.files):
+            if file.is_warm != cell_months.is_old(file.month, cut):
+                continue
+            changed = await self._offload(file.cooled if file.is_warm else file.warm_up)
+            await partition.hold.wait()
+            self._writer.check(partition)
+            fold.state.replace_files([file], changed or file)
+
+    def _files_max(self, partition: Partition, files_max: int) -> int:
+        """Return how many files of a kind a partition may have: another store could not be sent more."""
+        is_mixed = self._aging is not None and partition.fold.rules.version < rules.AGES
+        return min(files_max, checkpoint.EARLIER_FILES_MAX) if is_mixed else files_max
 
     # ------------------------------------------------------------ cells
 
@@ -185,19 +265,16 @@ class Spilling:
             partition, cold_units.coldest(partition.fold, fraction, partition.judged.last_append_ns)
         )
 
-    async def spill_below(self, partition: Partition, cut: cold_units.Ints) -> None:
-        """Take the cells below a cut out of memory. Raises as `spill`."""
+    async def spill_below(self, partition: Partition, cut: cold_units.Ints, *, is_warm: bool = True) -> None:
+        """Take the cells below a cut out of memory. `is_warm`: events are expected for their months. Raises as `spill`."""
         fold = partition.fold
+        floors = fold.state.floors
         set_sizes = np.zeros(0, dtype=np.int32)
         for counted in cold_units.set_sizes(fold):
             set_sizes = counted
             await self._pause(partition)
         row = 0
         while row < fold.state.cell_rows:
-            if len(fold.state.spilled.files) >= checkpoint.CELL_FILES_MAX:
-                # Another store could not be sent more files. The next turn goes on, if files could be merged.
-                self._is_short = True
-                return
             piece = Piece(cut, fold.state.cell_rows, PIECE_RECORDS)
             while row < fold.state.cell_rows:
                 end = min(row + SLICE_ROWS, fold.state.cell_rows)
@@ -205,21 +282,31 @@ class Spilling:
                 await self._pause(partition)
                 if row < end:
                     break  # the piece is full
-            if piece.unit_count:
-                await self._spill_piece(partition, piece)
+            if not piece.unit_count:
+                continue
+            months = await self._offload(piece.months)
+            if len(fold.state.spilled.files) + len(months) > self._files_max(
+                partition, checkpoint.CELL_FILES_MAX
+            ):
+                self._is_short = True  # the next turn goes on, if files could be merged
+                return
+            for _ in cold_units.collect_sets(fold, piece):
+                await self._pause(partition)
+            for units in months:
+                what = piece.sorted_records(units), int(units[:, Unit.LENGTH].sum()), len(units)
+                async with self._writer.cells(partition, *what, is_warm=is_warm) as file:
+                    if fold.state.floors is not floors:
+                        return  # the file may have units that retention has deleted meanwhile
+                    fold.state.add_file(file)
+            await self._evict(partition, piece)
 
     async def _pause(self, partition: Partition) -> None:
         """Let the loop run. Raises UnavailableError where the copy was discarded meanwhile."""
         await asyncio.sleep(0)
         self._writer.check(partition)
 
-    async def _spill_piece(self, partition: Partition, piece: Piece) -> None:
+    async def _evict(self, partition: Partition, piece: Piece) -> None:
         fold = partition.fold
-        for _ in cold_units.collect_sets(fold, piece):
-            await self._pause(partition)
-        records = piece.sorted_records()
-        async with self._writer.cells(partition, records, piece.record_count, piece.unit_count) as file:
-            fold.state.add_file(file)
         # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink slice by slice.
         async with partition.hold.taken():
             first = 0
@@ -239,19 +326,26 @@ class Spilling:
         if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:
             return
         hot = hot_alerts(budget, len(served))
-        await self._each(lambda partition: self._spill_alerts(partition, hot))
 
-    async def _spill_alerts(self, partition: Partition, hot: int) -> None:
+        async def spill(partition: Partition) -> None:
+            alerts = partition.fold.alerts
+            await self._spill_alerts(partition, alerts.count - alerts.files.end - hot)
+
+        await self._each(spill)
+
+    async def _spill_alerts(self, partition: Partition, count: int) -> bool:
+        """Spill so many of the oldest records in memory; return False where there are none, or too many files."""
         self._writer.check(partition)
         fold = partition.fold
-        start = fold.alerts.files.end
-        count = fold.alerts.count - start - hot
-        if count <= 0 or len(fold.alerts.files.files) >= checkpoint.ALERT_FILES_MAX:
-            return
+        if count <= 0 or len(fold.alerts.files.files) >= self._files_max(
+            partition, checkpoint.ALERT_FILES_MAX
+        ):
+            return False
         records: Iterator[np.ndarray] = in_pieces(fold.alerts.oldest(count))
-        async with self._writer.alerts(partition, start, records, count) as file:
+        async with self._writer.alerts(partition, fold.alerts.files.end, records, count) as file:
             fold.alerts.forget(file)
         self.spilled_alerts += count
+        return True
 
 
 def hot_alerts(budget_bytes: int, partitions: int) -> int:

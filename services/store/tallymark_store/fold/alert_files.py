@@ -1,4 +1,4 @@
-"""The file format for a partition's oldest alert records, which are spilled when memory is short.
+"""The file format for a partition's oldest alert records, which are spilled by age, or when memory is short.
 
 The module is pure: it reads a file from mapped bytes and returns the buffers of a new file, which `checkpoints.spilled_files`
 writes to disk. Records are immutable and in log order, so a file covers a range of positions, and consecutive files have no gap
@@ -25,7 +25,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert
-from tallymark_store.fold.file_headers import Header, SpilledFileError
+from tallymark_store.fold.cell_months import month_start
+from tallymark_store.fold.file_headers import Header, ReadBytes, SpilledFileError
 from tallymark_store.fold.thresholds import ALERT_BYTES
 from tallymark_store.fold.unit_files import damage
 
@@ -47,25 +48,28 @@ class AlertFile:
         end: the position behind its last record.
         memory_bytes: the memory that its sums take.
         last_ns: the append time of its last record.
+        month: the start of the UTC month of that time.
     """
 
-    def __init__(self, name: str, data: Bytes, partition: int) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped.
+    def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
+        """Open a file by its bytes, which must stay unchanged and mapped. `read` reads them without the mapping.
 
         Raises:
             SpilledFileError: the file is damaged, or belongs to another version or partition.
         """
-        start, count, _, last_ns, sums_crc, _, _ = _HEADER.unpack(name, data, partition)
+        head = data if read is None else read(0, _HEADER.size)
+        start, count, _, last_ns, sums_crc, _, _ = _HEADER.unpack(name, head, partition)
         sums_at = _HEADER.size + ALERT_BYTES * count
         if start < 0 or count < 1 or len(data) != sums_at + 4 * _sum_count(count):
             raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
-        sums = data[sums_at:].tobytes()
+        sums = (data[sums_at:] if read is None else read(sums_at, len(data) - sums_at)).tobytes()
         if google_crc32c.value(sums) != sums_crc:
             raise SpilledFileError(f"file {name}: the sums are damaged")
         self.name = name
         self.start: int = start
         self.end: int = start + count
         self.last_ns: int = last_ns
+        self.month = month_start(last_ns)
         self.memory_bytes = len(sums)
         self._partition = partition
         self._sums = np.frombuffer(sums, dtype="<u4")

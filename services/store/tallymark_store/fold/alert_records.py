@@ -21,6 +21,7 @@ from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import AlertThreshold
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
+from tallymark_store.fold.cell_months import DAY_NS, month_start
 from tallymark_store.fold.cells import signed
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
@@ -88,6 +89,14 @@ class AlertRecords:
         """Return the oldest records in memory, for a file. Folding doesn't change them."""
         assert 0 < count <= len(self._table), "these records are in memory"
         return self._table[:count]
+
+    def oldest_month(self, until_ns: int) -> int:
+        """Return how many records in memory are of the oldest one's UTC month, if that has ended by a month's start."""
+        times = self._table[:, Alert.APPEND_NS]
+        if not len(times) or times[0] >= until_ns:
+            return 0
+        end_ns = month_start(month_start(int(times[0])) + 32 * DAY_NS)
+        return bisect_left(range(len(times)), end_ns, key=lambda row: int(times[row]))
 
     def forget(self, file: AlertFile) -> None:
         """Drop the oldest records from memory, because `file` has them."""

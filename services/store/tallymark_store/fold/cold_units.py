@@ -1,7 +1,7 @@
 """Spills cold cells and sets from memory to files.
 
-`checkpoints.spiller` runs these steps: `coldest` picks the cutoff, `collect` and `collect_sets` copy the units below the cutoff into
-a piece, a thread writes the piece to a file, `FoldState.add_file` registers the file, and `evict` removes the units that didn't
+`checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and `collect_sets` copy the units below the cutoff into
+a piece, a thread writes the piece to a file for each month, `FoldState.add_file` registers the files, and `evict` removes the units that didn't
 change in the meantime. The core reloads a unit when an event needs it: see `FoldState.bring_back`.
 """
 
@@ -31,7 +31,7 @@ _HIGHEST = 2**63 - 1
 def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     """Return a cut for `Piece` with which about this fraction of the cells leaves memory."""
     live = int(fold.state.counters[Counters.CELLS] - fold.state.counters[Counters.FREE_CELLS])
-    cut = np.array([log_time_ns, 0, 0], dtype=np.int64)
+    cut = _nothing(log_time_ns)
     sample = np.arange(0, fold.state.cell_rows, max(1, fold.state.cell_rows // _SAMPLE), dtype=np.int64)
     if not live or not len(sample):
         return cut
@@ -58,8 +58,14 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
 
 def all_that_is_over(log_time_ns: int) -> Ints:
     """Return the cut with which all periods and days leave memory that have ended."""
-    cut = np.array([log_time_ns, 0, 0], dtype=np.int64)
+    cut = _nothing(log_time_ns)
     cut[Cut.OVER] = _HIGHEST
+    return cut
+
+
+def _nothing(log_time_ns: int) -> Ints:
+    cut = np.zeros(Cut.WORDS, dtype=np.int64)
+    cut[Cut.LOG_TIME] = log_time_ns
     return cut
 
 

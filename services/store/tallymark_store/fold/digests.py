@@ -33,6 +33,10 @@ def digest_of(fold: Fold) -> int:
         total += int.from_bytes(hashlib.blake2b(state, digest_size=8).digest(), "little")
     for encoded in filter(None, (fold.corrections.encoded(), fold.bills.encoded())):
         total += int.from_bytes(hashlib.blake2b(encoded, digest_size=8).digest(), "little")
+    if len(fold.state.floors):
+        total += int.from_bytes(
+            hashlib.blake2b(fold.state.floors.tobytes(), digest_size=8).digest(), "little"
+        )
     if fold.erased.end:
         total += int.from_bytes(
             hashlib.blake2b(fold.erased.table().tobytes(), digest_size=8).digest(), "little"

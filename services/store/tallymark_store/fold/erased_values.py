@@ -24,6 +24,7 @@ from tallymark_store.fold.day_cells import everywhere
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
 from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
 from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.spilled_copies import ALL_DAYS
 from tallymark_store.fold.state import HELD
 
 REPLACED: Final = -1  # as the first offset of a value: its text is a replacement
@@ -91,7 +92,7 @@ def without_erased_values(
 def _kept_combos(fold: Fold, erased: Erased) -> Ints:
     """Return the combinations in all of a fold's cells of accounts that aren't erased."""
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
-    for state in everywhere(fold, -1, -(2**63), 2**63 - 1):
+    for state in everywhere(fold, ALL_DAYS, -(2**63), 2**63 - 1):
         count = int(state.counters[Counters.CELLS])
         for first in range(0, count, _CELLS_MAX):
             has_combo[combos_of_others(state.cells[first : min(first + _CELLS_MAX, count)], erased)] = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from typing import Any
 
 import google_crc32c
@@ -10,6 +11,8 @@ import numpy as np
 import numpy.typing as npt
 
 Bytes = npt.NDArray[np.uint8]
+
+ReadBytes = Callable[[int, int], Bytes]  # takes a position and a length
 
 _CRC = struct.Struct("<I")
 

@@ -1,4 +1,4 @@
-"""Rebuilds the free lists of rows, which a snapshot doesn't contain.
+"""Rebuilds the free lists of rows, which a snapshot doesn't contain. Only snapshots of earlier releases have freed rows.
 
 Cells are linked through their first word, and set entries through their second. Threshold rows are linked through their first word,
 with one list per number of thresholds. A list's head, in `layouts.Counters`, is one plus a row number, or 0 if the list is empty.

@@ -36,7 +36,7 @@ from tallymark_store.fold.rules import (
     encode_rules,
 )
 from tallymark_store.fold.schemas import SchemaTable
-from tallymark_store.fold.state import FoldState, SavedTables
+from tallymark_store.fold.state import NO_FLOORS, FoldState, SavedTables
 from tallymark_store.fold.unit_files import SpilledFile, SpilledFiles
 
 Ints = npt.NDArray[np.int64]
@@ -65,7 +65,7 @@ def meta_of(
 
 def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
     """Copy the whole state at once, so that later folding doesn't change the copy."""
-    cells, members, rows, alerts = fold.state.counters[: Counters.ALERTS + 1].tolist()
+    cells, members, rows = fold.state.used_rows()
     is_whole = (
         not fold.state.counters[Counters.FREE_CELLS]
         and not fold.state.spilled.files
@@ -83,6 +83,8 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         rules["corrections"] = corrections
     if bills := fold.bills.encoded():
         rules["bills"] = bills
+    if len(fold.state.floors):
+        rules["cell_floors"] = msgspec.msgpack.encode((fold.state.floors.tolist(), fold.state.has_dropped))
     if fold.erased.end:
         rules["erased"] = fold.erased.table()
     if fold.changes_from_ns < TIME_END_NS:
@@ -91,10 +93,10 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         **rules,
         "fold_meta": meta_of(fold.partition, fold.applied, fold.rules, filed, is_whole=is_whole),
         "fold_schemas": msgspec.msgpack.encode(fold.schema_records),
-        "cells": fold.state.cells.array[:cells].copy(),
-        "members": fold.state.members.array[:members].copy(),
-        "threshold_rows": fold.state.rows.array[:rows].copy(),
-        "alerts": fold.state.alerts.array[:alerts].copy(),
+        "cells": cells,
+        "members": members,
+        "threshold_rows": rows,
+        "alerts": fold.state.alerts.array[: fold.state.counters[Counters.ALERTS]].copy(),
         **fold.dimensions.snapshot(),
     }
 
@@ -113,7 +115,7 @@ def restore_fold(
         partition: the partition's number.
         parts: the result of `snapshot_of`; its tables may also still lie in a file.
         hash_seed: as for a new fold.
-        spilled: the files of cells, the newest first.
+        spilled: the files of cells, in the order of `SpilledFiles`.
         alert_files: the files of alert records, the oldest first.
 
     Raises:
@@ -152,6 +154,7 @@ def restore_fold(
             schemas.put(shared_record(encoded), offset)
         erased = Erased.of_table(parts["erased"]) if "erased" in parts else NOBODY
         amounts_end, changes_from_ns = _amounts_in(parts)
+        floors, has_dropped = _floors_in(parts, schemas.count)
         dimensions = Dimensions.restore(parts, seed=hash_seed)
         if not dimensions.sound:
             raise ValueError("a combination refers to a missing value")
@@ -165,7 +168,7 @@ def restore_fold(
     ) as error:
         raise RemoteProtocolError(f"malformed snapshot of partition {partition}: {error}") from error
     counts = (meta[3], meta[4]) if has_files else None
-    saved = SavedTables(tables, counts, schemas.count, dimensions.combo_count)
+    saved = SavedTables(tables, counts, schemas.count, dimensions.combo_count, floors, has_dropped)
     state = FoldState(SpilledFiles(partition, spilled), seed=hash_seed, saved=saved)
     alerts = AlertRecords(state, schemas, filed, positions)
     content = FoldContent(
@@ -193,6 +196,18 @@ def _amounts_in(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
     if not 0 <= from_ns < TIME_END_NS:
         raise ValueError("the earliest change of an amount is outside the supported time range")
     return dict(ends), from_ns
+
+
+def _floors_in(parts: dict[str, Any], metrics: int) -> tuple[Ints, bool]:
+    """Return `FoldState.floors` and `FoldState.has_dropped`. Raises ValueError."""
+    if "cell_floors" not in parts:
+        return NO_FLOORS, False
+    rows, has_dropped = msgspec.msgpack.decode(
+        bytes(parts["cell_floors"]), type=tuple[list[tuple[int, int, int]], bool]
+    )
+    if not 0 < len(rows) <= metrics or not all(0 <= floor <= TIME_END_NS for row in rows for floor in row):
+        raise ValueError("the floors of cells are outside the supported time range, or name a missing metric")
+    return np.array(rows, dtype=np.int64), has_dropped
 
 
 def _table_of(part: Any, width: int) -> Ints | StoredTable:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Alert, Cell, Counters, Member
+from tallymark_core.layouts import Alert, Cell, Counters, Floors, Member
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
@@ -35,6 +35,7 @@ _ALERTS_RESERVED = 1 << 27
 _ROOM_AHEAD = 1 << 16  # rows
 _INDEX_BYTES = 24  # of the index per cell: one or two entries at a load of nearly one half
 HELD = "the totals must not change while a thread reads them"
+NO_FLOORS: Ints = np.zeros((0, Floors.WORDS), dtype=np.int64)
 
 
 class SavedTables(NamedTuple):
@@ -44,6 +45,8 @@ class SavedTables(NamedTuple):
     spilled: tuple[int, int] | None  # cells and entries that only files have; None: no row was ever freed
     metrics: int
     combinations: int
+    floors: Ints = NO_FLOORS
+    has_dropped: bool = False
 
 
 class FoldState:
@@ -57,6 +60,8 @@ class FoldState:
         alerts: the alert records in memory.
         counters: `layouts.Counters`.
         spilled: the files of cells.
+        floors: by slot, see `cell_floors`. The array is replaced, and never changed.
+        has_dropped: whether files may have units below the floors.
         arrays: all of these for the core. They are replaced when an array moves.
     """
 
@@ -68,6 +73,8 @@ class FoldState:
         """
         self.held = False
         self.spilled = spilled
+        self.floors = NO_FLOORS if saved is None else saved.floors
+        self.has_dropped = saved is not None and saved.has_dropped
         self.cells = Arena(np.int64, columns=Cell.WORDS, reserve_rows=_CELLS_RESERVED)
         self.members = Arena(np.int64, columns=Member.WORDS, reserve_rows=_MEMBERS_RESERVED)
         self.rows = Arena(np.int64, columns=2, reserve_rows=_ROWS_RESERVED)
@@ -95,6 +102,7 @@ class FoldState:
             self.alerts.array,
             self.counters,
             self.spilled.table,
+            self.floors,
             self._seed,
         )
 
@@ -194,11 +202,35 @@ class FoldState:
         self.spilled.add(file)
         self.arrays = self._arrays()
 
-    def replace_files(self, old: Sequence[SpilledFile], new: SpilledFile) -> None:
-        """Replace files of neighbouring age by the file that they were merged into."""
+    def replace_files(self, old: Sequence[SpilledFile], *new: SpilledFile) -> None:
+        """Replace neighbouring files by files with their units; see `SpilledFiles.replace`."""
         assert not self.held, HELD
         self.spilled.replace(old, new)
         self.arrays = self._arrays()
+
+    def raise_floors(self, floors: Ints) -> None:
+        """Remove the units below higher floors from memory, and hide those in files. Raises DamagedError."""
+        assert not self.held, HELD
+        if not core.drop_units(self.arrays.native, floors, len(floors)):
+            raise self.spilled.damaged(-1)
+        self.cell_index.check()
+        self.member_index.check()
+        self.floors, self.has_dropped = floors, True
+        self.arrays = self._arrays()
+
+    def note_dropped(self, cells: int, members: int) -> None:
+        """Count no longer some cells and entries of sets below the floors, which have left the files."""
+        self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] -= cells, members
+
+    # ------------------------------------------------------------ snapshots
+
+    def used_rows(self) -> tuple[Ints, Ints, Ints]:
+        """Return copies of the cells, the entries of sets and the rows of thresholds, without freed rows."""
+        cells = np.empty((self.cell_count - self.spilled_cell_count, Cell.WORDS), dtype=np.int64)
+        members = np.empty((self._live_members, Member.WORDS), dtype=np.int64)
+        rows = np.empty((int(self.counters[Counters.ROWS]), 2), dtype=np.int64)
+        new_rows = np.empty(self.cell_rows, dtype=np.uint32)
+        return cells, members, rows[: core.copy_used_rows(self.arrays.native, cells, members, rows, new_rows)]
 
     # ------------------------------------------------------------ sizes
 

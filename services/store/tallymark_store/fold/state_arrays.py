@@ -22,6 +22,7 @@ class StateArrays(ArrayGroup):
         alerts: int64[n, ALERT_WORDS].
         counters: `layouts.Counters`.
         files: int64[n, FILE_FIELDS], see `units`.
+        floors: int64[n, FLOORS_WORDS], see `cell_floors`.
         seed: of the hashes.
     """
 
@@ -35,6 +36,7 @@ class StateArrays(ArrayGroup):
     alerts: Ints
     counters: Ints
     files: Ints
+    floors: Ints
     seed: int
 
     def _as_native(self) -> Structure:
@@ -49,5 +51,7 @@ class StateArrays(ArrayGroup):
             counters=self.counters,
             files=self.files,
             file_count=len(self.files),
+            floors=self.floors,
+            floor_count=len(self.floors),
             seed=self.seed,
         )

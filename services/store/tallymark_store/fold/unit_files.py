@@ -17,6 +17,10 @@ The header is written last, so a file without a header is incomplete.
 
 from __future__ import annotations
 
+import copy
+import itertools
+from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -26,7 +30,10 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Cut, Unit, UnitFile, UnitFileFigures
 from tallymark_core.library import core
-from tallymark_store.fold.file_headers import Header, SpilledFileError
+from tallymark_runtime.disk import mappings
+from tallymark_store.fold import cell_months
+from tallymark_store.fold.cell_months import UNSORTED
+from tallymark_store.fold.file_headers import Header, ReadBytes, SpilledFileError
 from tallymark_store.fold.units import BLOCK_BYTES, BLOCK_RECORDS, BLOCK_WORDS
 from tallymark_store.wal.errors import DamagedError
 
@@ -42,104 +49,200 @@ _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
 _FILTER_BITS = 12  # per unit
 _HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
 _HIGHEST = 2**63 - 1
+_TABLES = [UnitFile.INDEX, UnitFile.FILTER]
 
 
 class SpilledFile:
-    """An open file of units.
+    """An open file of units. It is **cold** at first: it takes no memory, and none of its pages was touched.
 
     Attributes:
         name: the file's name.
+        data: its bytes.
         records: the number of its records.
         units: the number of its units.
         file_bytes: the file's length.
+        month: the month key of all its units (`cell_months`); `UNSORTED` if they have several.
         memory_bytes: the memory that its index and filter take.
         row: the file's row in the table for the core.
     """
 
-    def __init__(self, name: str, data: Bytes, partition: int) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped.
+    def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
+        """Open a file by its bytes, which must stay unchanged and mapped. `read` reads them without the mapping.
 
         Raises:
-            SpilledFileError: the file is damaged, or belongs to another version or partition.
+            SpilledFileError: the header is damaged, or belongs to another version or partition.
         """
+        head = data if read is None else read(0, _HEADER.size)
         records, blocks, units, filters, *starts, index_crc, filter_crc = _HEADER.unpack(
-            name, data, partition
+            name, head, partition
         )
         index_at = BLOCK_BYTES * (1 + blocks)
         filter_at = index_at + 24 * blocks
-        if len(data) != filter_at + 64 * filters or not 0 < records <= blocks * BLOCK_RECORDS or filters < 1:
+        if (
+            len(data) != filter_at + 64 * filters
+            or blocks != -(-records // BLOCK_RECORDS)
+            or not blocks * filters
+        ):
             raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
-        # Copies, because look-ups use index and filter all the time and shouldn't read the disk for them.
-        self._index: Ints = np.frombuffer(data[index_at:filter_at].tobytes(), dtype=np.int64).reshape(-1, 3)
-        self._filter = np.frombuffer(data[filter_at:].tobytes(), dtype=np.uint64)
-        if google_crc32c.value(self._index.tobytes()) != index_crc:
-            raise SpilledFileError(f"file {name}: the index is damaged")
-        if google_crc32c.value(self._filter.tobytes()) != filter_crc:
-            raise SpilledFileError(f"file {name}: the filter is damaged")
-        self._data = data  # kept, because addresses point into it
         self.name = name
+        self.data = data
         self.records: int = records
         self.units: int = units
         self.file_bytes = len(data)
-        self.memory_bytes = self._index.nbytes + self._filter.nbytes
+        self.memory_bytes = 0
+        self._partition = partition
+        # The index and the filter: their places, and their checksums.
+        self._tables = (index_at, filter_at, index_crc), (filter_at, len(data), filter_crc)
+        self._copies: list[list[Bytes]] = []  # of both, once the file is warm
+        self._starts: list[tuple[int, int]] = [(starts[0], starts[2]), (starts[1], starts[3])]
+        keys = {
+            cell_months.key_of(is_period, start)
+            for is_period, (first, last) in enumerate(self._starts)
+            for start in (first, last)
+            if first <= last
+        }
+        self.month = keys.pop() if len(keys) == 1 else UNSORTED
         self.row: Ints = np.zeros(UnitFile.WORDS, dtype=np.int64)
         self.row[UnitFile.BLOCKS] = data.ctypes.data + BLOCK_BYTES
         self.row[UnitFile.RECORDS] = records
         self.row[UnitFile.BLOCK_COUNT] = blocks
-        self.row[UnitFile.INDEX] = self._index.ctypes.data
-        self.row[UnitFile.FILTER] = self._filter.ctypes.data
+        self.row[UnitFile.INDEX] = data.ctypes.data + index_at
         self.row[UnitFile.FILTER_LINES] = filters
         self.row[UnitFile.FIRST_START : UnitFile.FIRST_START + 4] = starts
         assert UnitFile.LAST_START == UnitFile.FIRST_START + 2
+        if self.month != UNSORTED:
+            is_period, start, end = cell_months.bounds_of(self.month)
+            self.row[[UnitFile.MONTH_KIND, UnitFile.MONTH_START, UnitFile.MONTH_END]] = (
+                is_period + 1,
+                start,
+                end,
+            )
+
+    @property
+    def is_warm(self) -> bool:
+        """Whether index and filter are in memory, so that most look-ups of missing units read no block."""
+        return bool(self.memory_bytes)
+
+    def warm_up(self) -> None:
+        """Copy index and filter to memory, in any thread. Call `SpilledFiles.note_warm` next. Raises DamagedError."""
+        if self.is_warm:
+            return
+        tables = self.data[self._tables[0][0] :]
+        mappings.load_pages([tables])
+        copies = [self.data[start:end].copy() for start, end, _ in self._tables]
+        mappings.release_pages(tables)
+        if [google_crc32c.value(one.tobytes()) for one in copies] != [crc for _, _, crc in self._tables]:
+            raise damage(self._partition, self.name)
+        self._copies.append(copies)  # two threads may come here, and the core may read either one's copies
+        self.row[[UnitFile.INDEX, UnitFile.FILTER]] = [one.ctypes.data for one in copies]
+        self.memory_bytes = len(tables)
+
+    def cooled(self) -> SpilledFile:
+        """Return the file as it was when it was opened. A thread may still use this object's index and filter."""
+        mappings.release_pages(self.data)
+        cold = copy.copy(self)
+        cold.memory_bytes, cold._copies, cold.row = 0, [], self.row.copy()
+        cold.row[[UnitFile.INDEX, UnitFile.FILTER]] = self.data.ctypes.data + self._tables[0][0], 0
+        return cold
 
     def damage(self) -> Iterator[int]:
         """Check the bytes that opening the file didn't check. Yield each damaged block, -1 for sound parts."""
-        yield _HEADER.size if self._data[_HEADER.size : BLOCK_BYTES].any() else -1
+        yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
         for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
             block = core.unsound_block(self.row, first, first + _CHECKED_BLOCKS)
             yield -1 if block < 0 else BLOCK_BYTES * (1 + block)
+        for start, end, crc in self._tables:
+            mappings.load_pages([self.data[start:end]])
+            yield -1 if google_crc32c.value(self.data[start:end].tobytes()) == crc else start
+
+    def may_have(self, is_period: int, first: int, end: int) -> bool:
+        """Return whether the file may have days, or periods, that start in [first, end)."""
+        lowest, highest = self._starts[is_period]
+        return lowest < end and first <= highest and lowest <= highest
 
     def records_of(self, kind: int) -> tuple[int, int]:
-        """Return a range of records that has all units of a kind, and perhaps some others."""
-        kinds = self._index[:, 0]
-        first = max(int(kinds.searchsorted(kind, side="left")) - 1, 0)
-        end = int(kinds.searchsorted(kind, side="right"))
-        return first * BLOCK_RECORDS, min(end * BLOCK_RECORDS, self.records)
+        """Return the range of the records of a kind. Raises DamagedError."""
+        first, end = core.first_of_kind(self.row, kind), core.first_of_kind(self.row, kind + 1)
+        if first < 0 or end < 0:
+            raise damage(self._partition, self.name)
+        return first, end
 
 
 class SpilledFiles:
-    """The files of a partition, the newest first."""
+    """The files of a partition. Of several files with the same unit, the first has the newest copy.
+
+    The list begins with the files of single months, by their month keys. From the first file that breaks this order on, files
+    are **unsorted**: they are older than the others, and each look-up tries them all. Only earlier releases wrote such files.
+
+    Attributes:
+        table: a row for each file, for the core.
+        memory_bytes: what filters and indexes take.
+        month_files_max: the highest number of files of one month key.
+    """
 
     def __init__(self, partition: int, files: Sequence[SpilledFile] = ()) -> None:
         self.partition = partition
-        self.files = list(files)
-        self.table: Ints = self._table()
+        self._use(list(files))
 
-    def _table(self) -> Ints:
-        rows = [file.row for file in self.files]
-        return np.array(rows, dtype=np.int64).reshape(-1, UnitFile.WORDS)
+    def _use(self, files: list[SpilledFile]) -> None:
+        keys: list[int] = []  # of the sorted files
+        for file in files:
+            if file.month == UNSORTED or (keys and file.month < keys[-1]):
+                break
+            keys.append(file.month)
+        self.files, self._keys = files, keys
+        self.table: Ints = np.array([file.row for file in files], dtype=np.int64).reshape(-1, UnitFile.WORDS)
+        self.table[len(keys) :, UnitFile.MONTH_KIND] = 0
+        self.memory_bytes = sum(file.memory_bytes for file in files)
+        self.month_files_max = max(Counter(keys).values(), default=0)
 
     @property
     def names(self) -> list[str]:
-        """The files' names, the newest first."""
+        """The files' names, in their order."""
         return [file.name for file in self.files]
 
     @property
-    def memory_bytes(self) -> int:
-        """Bytes of memory that filters and indexes take."""
-        return sum(file.memory_bytes for file in self.files)
+    def unsorted(self) -> list[SpilledFile]:
+        """The unsorted files, the newest first."""
+        return self.files[len(self._keys) :]
+
+    def by_month(self) -> dict[int, list[SpilledFile]]:
+        """Return the sorted files by month key, the newest first."""
+        files = self.files[: len(self._keys)]
+        return {key: list(same) for key, same in itertools.groupby(files, lambda file: file.month)}
+
+    def overlapping(self, is_period: int, first: int, end: int) -> list[int]:
+        """Return the numbers of the files that may have days, or periods, that start in [first, end)."""
+        if not self.files or first >= end:
+            return []
+        low = bisect_left(self._keys, cell_months.key_of(is_period, first))
+        high = bisect_right(self._keys, cell_months.key_of(is_period, end - 1))
+        numbers = itertools.chain(range(low, high), range(len(self._keys), len(self.files)))
+        return [number for number in numbers if self.files[number].may_have(is_period, first, end)]
+
+    def may_have(self, is_period: int, first: int, end: int) -> bool:
+        """Return whether any file may have days, or periods, that start in [first, end)."""
+        return bool(self.overlapping(is_period, first, end))
+
+    def note_warm(self, file: SpilledFile) -> None:
+        """Have look-ups use the index and filter that `warm_up` has copied, if the file is still here."""
+        if file in self.files:
+            self.table[self.files.index(file), _TABLES] = file.row[_TABLES]
+            self.memory_bytes = sum(one.memory_bytes for one in self.files)
 
     def add(self, file: SpilledFile) -> None:
         """Add a new file, newer than all others."""
-        self.files.insert(0, file)
-        self.table = self._table()
+        at = 0 if file.month == UNSORTED else bisect_left(self._keys, file.month)
+        self._use([*self.files[:at], file, *self.files[at:]])
 
-    def replace(self, old: Sequence[SpilledFile], new: SpilledFile) -> None:
-        """Replace neighbouring files by the file that they were merged into."""
+    def replace(self, old: Sequence[SpilledFile], new: Sequence[SpilledFile]) -> None:
+        """Replace neighbouring files by files with their units. Those that replace all unsorted files go to their months."""
         at = self.files.index(old[0])
         assert self.files[at : at + len(old)] == list(old)
-        self.files[at : at + len(old)] = [new]
-        self.table = self._table()
+        files = [*self.files[:at], *new, *self.files[at + len(old) :]]
+        if list(old) == self.unsorted:
+            files.sort(key=lambda file: file.month)
+        self._use(files)
 
     def damaged(self, number: int) -> DamagedError:
         """Return the error for a damaged file."""
@@ -180,17 +283,25 @@ class Piece:
         starts = self.units[: self.unit_count, Unit.FIRST]
         return max(int(starts.searchsorted(starts[first] + records)), first + 1)
 
-    def sorted_records(self) -> Iterator[Ints]:
-        """Yield the records in the order of files, in pieces."""
+    def months(self) -> list[Ints]:
+        """Return the units, those of each month key apart."""
         units = self.units[: self.unit_count]
+        keys = cell_months.keys_of(units[:, Unit.NAME_KIND] & 1, units[:, Unit.NAME_START])
+        order = np.argsort(keys, kind="stable")
+        return np.split(units[order], np.flatnonzero(np.diff(keys[order])) + 1)
+
+    def sorted_records(self, units: Ints | None = None) -> Iterator[Ints]:
+        """Yield the records of all units, or of one of `months`, in the order of files and in pieces."""
+        if units is None:
+            units = self.units[: self.unit_count]
         order = np.lexsort(
             (units[:, Unit.NAME_START], units[:, Unit.NAME_ACCOUNT].view(np.uint64), units[:, Unit.NAME_KIND])
         )
         out = np.empty((max(_WRITTEN_RECORDS, UNIT_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
         count = np.empty(1, dtype=np.int64)
         at = 0
-        while at < self.unit_count:
-            at = core.gather_units(units, order, at, self.unit_count, self.records, out, len(out), count)
+        while at < len(units):
+            at = core.gather_units(units, order, at, len(units), self.records, out, len(out), count)
             yield out[: int(count[0])]
 
 

@@ -15,10 +15,11 @@ Files are sorted by unit: metric slot and kind, account, start. They consist of 
 
     42 records    count u64    checksum u64    zeros
 
-The files are memory-mapped. The core sees a table of addresses with one row per file, newest first. A block's checksum is verified
-on every use.
+The files are memory-mapped. The core sees a table of addresses with one row per file, by month (`cell_months`). A block's checksum
+is verified on every use.
 
-A lookup checks a file's range of start times, then a filter, then an index of each block's first unit.
+A lookup finds the files of the unit's month. It checks each file's range of start times, then its filter if that is in memory, then
+an index of each block's first unit.
 """
 
 from __future__ import annotations
@@ -44,6 +45,14 @@ BLOCK_RECORDS = 42
 def combos_of(rows: Ints) -> Ints:
     """Return the combination of each cell or record; other kinds have a mark in its place."""
     return (rows[:, Cell.KEY] >> 32) & 0xFFFFFFFF
+
+
+def counts_of(records: Ints) -> tuple[int, int]:
+    """Return how many cells, and how many entries of sets, some records have."""
+    combos = combos_of(records)
+    operations = records[combos == MEMBERS, Cell.LINKS]
+    members = np.count_nonzero(operations & 0xFF) + np.count_nonzero(operations & 0xFF00)
+    return int(np.count_nonzero((combos != MEMBERS) & (combos != THRESHOLDS))), int(members)
 
 
 def has_combo(combos: Ints) -> npt.NDArray[np.bool_]:

@@ -117,7 +117,7 @@ class Backups:
             if call.digest:
                 digest, loan.log_end = await self._store.folding.digest(partition)
             if not call.token:
-                await self._loans.check(loan)
+                await self._loans.check(loan, is_incremental=True)
             if self._store.serving(number) is not partition:
                 raise UnavailableError(f"this replica of partition {number} was discarded")
             self._loans.open(loan)
@@ -166,7 +166,7 @@ class Backups:
 
     async def _list_checkpoint(self, loan: Loan) -> BackupPlan:
         """Return the checkpoint's files of a loan. Raises as `begin`."""
-        await self._loans.check(loan)
+        await self._loans.check(loan, is_incremental=True)
         files = _listed(file for file in loan.files if file.is_of_checkpoint)
         return BackupPlan(loan.name, loan.log_start, loan.log_end, checkpoint=b"", archive=b"", files=files)
 

@@ -2,14 +2,16 @@
 
 Snapshots (`snapshot_sender`) and backups (`backups`) use separate messages, but both pin files here. A loan covers the files of
 the newest checkpoint, the log from a given offset, and optionally archive files. The files are verified before they are read.
-A loan ends when its reader releases it, when the reader has been idle for a while, or when the replica is discarded.
+A backup skips the files that its target has, so a file of ended time that this process has verified before is verified again
+only if the backup reads it. A loan ends when its reader releases it, when the reader has been idle for a while, or when the replica is discarded.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Iterable
+import weakref
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import google_crc32c
@@ -21,11 +23,12 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.incoming_checkpoint import measure
-from tallymark_store.checkpoints.integrity import check_files, damage_in_use
+from tallymark_store.checkpoints.integrity import UnsoundError, check_files, damage_in_use
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
+from tallymark_store.fold import Fold
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.wal import DamagedError
@@ -63,6 +66,7 @@ class Loan:
         log_start: the log is kept, and may be read, from this offset on; not at all where this is `log_end`.
         log_end: the reader may read the log below this offset.
         files: the files of the checkpoint, once they were checked, and other files behind them.
+        unchecked: the names of files that were checked for an earlier loan only.
         is_ready: whether the reader may ask for files.
     """
 
@@ -80,6 +84,7 @@ class Loan:
         self.terms = terms
         self.log_start = self.log_end = log_start
         self.files: list[LentFile] = []
+        self.unchecked: set[str] = set()
         self.is_ready = False
         self.asked_ns = 0  # when the reader has asked last, or the loan became ready
 
@@ -118,6 +123,8 @@ class Loans:
         self._archiving = archiving
         self._offload = offload
         self._loans: dict[str, Loan] = {}  # by name
+        # By name, the files of cells, alerts and month records that the last check found sound. They never change.
+        self._sound: weakref.WeakKeyDictionary[Fold, dict[str, LentFile]] = weakref.WeakKeyDictionary()
 
     # ------------------------------------------------------------ beginning
 
@@ -141,8 +148,10 @@ class Loans:
         self._pins.pin(loan, loan.number, files, log_start=log_start)
         return loan
 
-    async def check(self, loan: Loan) -> None:
+    async def check(self, loan: Loan, *, is_incremental: bool = False) -> None:
         """Check the checkpoint's files, and list them: a copy of damaged files would be as damaged.
+
+        With `is_incremental`, files that an earlier loan has checked are checked only when they are read.
 
         Raises:
             DamagedError: a file is damaged. Where the copy itself reads from that file, it is refused from now on; else the
@@ -154,15 +163,42 @@ class Loans:
         if manifest is None:
             return
         disk = self._manifests.folder(number)
-        found = []
+        fold = loan.partition.fold
+        sound = self._sound.get(fold, {}) if is_incremental else {}
+        others = msgspec.structs.replace(
+            manifest,
+            cell_files=[name for name in manifest.cell_files if name not in sound],
+            alert_files=[name for name in manifest.alert_files if name not in sound],
+            month_files=[name for name in manifest.month_files if name not in sound],
+        )
+        found = dict(sound)
+        with self._told_as_damage(loan):
+            await self._offload(check_files, disk, others)
+            for name in checkpoint.files_of(others):
+                found[name] = LentFile(name, *await self._offload(measure, disk, name))
+        listed = [found[name] for name in checkpoint.files_of(manifest)]
+        loan.files = [*listed, *(file for file in loan.files if not file.is_of_checkpoint)]
+        loan.unchecked = set(sound)
+        lasting = (*manifest.cell_files, *manifest.alert_files, *manifest.month_files)
+        self._sound[fold] = {name: found[name] for name in lasting}
+
+    async def _check_again(self, loan: Loan, file: LentFile) -> None:
+        """See that a file still has the bytes that an earlier loan has checked. Raises as `check`."""
+        with self._told_as_damage(loan):
+            found = await self._offload(measure, self._manifests.folder(loan.number), file.name)
+            if found != (file.size, file.crc32c):
+                raise UnsoundError(file.name, f"checkpoint file {file.name} is damaged")
+        loan.unchecked.discard(file.name)
+
+    @contextlib.contextmanager
+    def _told_as_damage(self, loan: Loan) -> Iterator[None]:
+        """Turn a block's CheckpointError into the errors of `check`."""
+        number = loan.number
         try:
-            await self._offload(check_files, disk, manifest)
-            for name in checkpoint.files_of(manifest):
-                size, crc = await self._offload(measure, disk, name)
-                found.append(LentFile(name, size, crc))
-            loan.files = [*found, *(file for file in loan.files if not file.is_of_checkpoint)]
+            yield
         except checkpoint.CheckpointError as error:
-            if self._manifests.get(number) is not manifest:
+            self._sound.pop(loan.partition.fold, None)
+            if self._manifests.get(number) is not loan.manifest:
                 raise UnavailableError(
                     f"partition {number}: its checkpoint was replaced: begin again", retriable=False
                 ) from None
@@ -203,12 +239,15 @@ class Loans:
         Raises:
             FileMissingError: the file is gone. That happens to an archive that is damaged, and made anew from the log.
             DiskError: it can't be read.
+            DamagedError: as in `check`.
             UnavailableError: it is at the archive's home, which doesn't answer.
         """
         data: bytes
         if file.content is not None:
             return file.content[position : position + length]
         if file.archived is None:
+            if file.name in loan.unchecked:
+                await self._check_again(loan, file)
             disk = self._manifests.folder(loan.number)
             data = await self._offload(read_piece, disk, file.name, position, length)
             return data

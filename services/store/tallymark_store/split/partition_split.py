@@ -59,7 +59,8 @@ _SYNC_BYTES: Final = 4 * 1024 * 1024  # of the log between two syncs
 _FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # bounds the ids in memory, and the log on the disk
 # The parts of a checkpoint that every successor gets as they are. A part that is in no list would be lost or doubled.
 _COMMON: Final = (
-    "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "ledger.features", "ledger.posted", "ledger.zones",
+    "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "fold.cell_floors",
+    "ledger.features", "ledger.posted", "ledger.zones",
     "ledger.versions",
 )  # fmt: skip
 

@@ -10,6 +10,7 @@ because a later erasure of the value's last account reaches only that account's 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -18,29 +19,31 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Dimension, DimensionValue, Member
 from tallymark_core.library import core
-from tallymark_runtime.disk import Disk, File
+from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.fold import Fold, units
-from tallymark_store.fold.cells import CELL_BYTES, FREE, NO_COMBO, PERIOD
+from tallymark_store.fold.cell_months import KEY_COUNT, keys_of_records
+from tallymark_store.fold.cells import FREE, NO_COMBO, PERIOD
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
 from tallymark_store.fold.erased import NOBODY
 from tallymark_store.fold.erased_values import REPLACED, combos_of_others, without_erased_values
 from tallymark_store.fold.freed_rows import close_threshold_gaps
-from tallymark_store.fold.uniques import FREE_MEMBER
-from tallymark_store.fold.unit_files import PIECE_RECORDS, merged_records
+from tallymark_store.fold.unit_files import merged_records
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.split.successors import Successors
 
 _LOW: Final = 0xFFFFFFFF
+_RECORDS: Final = "records"  # the name of a temporary file
 _NO_COMBOS: Final = np.zeros(0, np.int64)
 
 
 class _Filed(NamedTuple):
-    """A successor's file of cells."""
+    """A successor's files of cells."""
 
-    names: list[str]  # one, or none
-    combos: Ints  # the old numbers of the combinations that the file has, ascending; their new numbers count from 1
+    names: list[str]  # one for each month
+    combos: Ints  # the old numbers of the combinations that the files have, ascending; their new numbers count from 1
     combos_of_others: Ints  # the same, of accounts that aren't erased
     cells: int
     members: int
@@ -71,7 +74,7 @@ class TotalsSplit:
     # ------------------------------------------------------------ files
 
     def split_files(self, fold: Fold, scratch: Disk) -> None:
-        """Give each successor one file with its share of the fold's files. The fold gets no further file afterwards.
+        """Give each successor its share of the fold's files, a file for each month. The fold gets no further file.
 
         Raises:
             DamagedError, DiskError: a file can't be read or written.
@@ -79,57 +82,50 @@ class TotalsSplit:
         self._erased = fold.erased
         if not fold.state.spilled.files:
             return
-        with contextlib.ExitStack() as stack:
-            shares = [
-                stack.enter_context(contextlib.closing(scratch.create(f"records-{place}")))
-                for place in range(len(self._disks))
-            ]
-            for records in merged_records(fold.partition, fold.state.spilled.files):
-                places = self._successors.of(records[:, Cell.ACCOUNT])
-                for share, rows in zip(shares, self._successors.rows(places), strict=True):
-                    if len(rows):
-                        share.write(share.size(), [records[rows].reshape(-1).view(np.uint8)])
-            for place, share in enumerate(shares):
-                if share.size():
-                    self._filed[place] = self._write_file(place, share)
-                scratch.remove(f"records-{place}")
+        spilled = fold.state.spilled
+        with contextlib.closing(scratch.create(_RECORDS)) as file:
+            bins = RecordBins(file)
+            for files in [spilled.files] if spilled.unsorted else spilled.by_month().values():
+                for records in merged_records(fold.partition, files):
+                    places = self._successors.of(records[:, Cell.ACCOUNT]).astype(np.int64)
+                    bins.add(places * KEY_COUNT + keys_of_records(records), records)
+            for place, numbers in itertools.groupby(bins.numbers, lambda number: number // KEY_COUNT):
+                self._filed[place] = self._write_files(place, bins, list(numbers))
+        scratch.remove(_RECORDS)
 
     def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
         """Split the files again if accounts were erased since, and the files have combinations. Raises as `split_files`."""
         if fold.erased is not self._erased and any(len(filed.combos) for filed in self._filed):
             self.split_files(fold, scratch)
 
-    def _write_file(self, place: int, share: File) -> _Filed:
+    def _write_files(self, place: int, bins: RecordBins, months: list[int]) -> _Filed:
         combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
-        for records in _pieces(share):
+        for records in itertools.chain.from_iterable(map(bins.pieces, months)):
             kinds = units.combos_of(records)
             combos = np.union1d(combos, kinds[units.has_combo(kinds)])
             of_others = np.union1d(of_others, combos_of_others(records, self._erased))
-            cells += int(np.count_nonzero((kinds != units.MEMBERS) & (kinds != units.THRESHOLDS)))
-            operations = records[kinds == units.MEMBERS, Cell.LINKS]
-            members += int(np.count_nonzero(operations & 0xFF) + np.count_nonzero(operations & 0xFF00))
-        name, number = checkpoint.cells_name(0, 0), self._successors.numbers[place]
-        renumbered = (_with_combos(records.copy(), combos) for records in _pieces(share))
-        write_cells(self._disks[place], name, number, renumbered, share.size() // CELL_BYTES, cells)
-        return _Filed([name], combos, of_others, cells, members)
+            more_cells, more_members = units.counts_of(records)
+            cells, members = cells + more_cells, members + more_members
+        names = [checkpoint.cells_name(0, month % KEY_COUNT) for month in months]
+        for name, month in zip(names, months, strict=True):
+            renumbered = (_with_combos(records.copy(), combos) for records in bins.pieces(month))
+            count = bins.count(month)
+            write_cells(self._disks[place], name, self._successors.numbers[place], renumbered, count, count)
+        return _Filed(names, combos, of_others, cells, members)
 
     # ------------------------------------------------------------ memory
 
     def shares(self, fold: Fold, snapshot: Mapping[str, Any]) -> Iterator[Share]:
         """Yield each successor's totals, given the fold's snapshot. Raises DamagedError."""
         cells, members = snapshot["cells"], snapshot["members"]
-        live = np.flatnonzero(cells[:, Cell.KEY] != FREE)
-        places = np.zeros(len(cells), np.int64)
-        places[live] = self._successors.of(cells[live, Cell.ACCOUNT])
-        members = members[members[:, Member.OWNER] != FREE_MEMBER]
+        places = self._successors.of(cells[:, Cell.ACCOUNT])
         hidden = _hidden_in_files(fold)
         new_rows = np.zeros(len(cells), np.int64)  # of each cell at its successor
-        of_cells = self._successors.rows(places[live])
+        of_cells = self._successors.rows(places)
         of_members = self._successors.rows(places[members[:, Member.OWNER] & _LOW])
-        for number, filed, among_live, entries in zip(
+        for number, filed, rows, entries in zip(
             self._successors.numbers, self._filed, of_cells, of_members, strict=True
         ):
-            rows = live[among_live]
             new_rows[rows] = np.arange(len(rows))
             own, own_members = cells[rows], members[entries]
             owners = own_members[:, Member.OWNER]
@@ -154,20 +150,15 @@ class TotalsSplit:
             yield Share(tables | dimensions, filed.names, spilled)
 
 
-def _pieces(share: File) -> Iterator[Ints]:
-    """Yield the records of a file of nothing but records."""
-    for position in range(0, share.size(), PIECE_RECORDS * CELL_BYTES):
-        yield share.read(position, PIECE_RECORDS * CELL_BYTES).view(np.int64).reshape(-1, Cell.WORDS)
-
-
 def _hidden_in_files(fold: Fold) -> Ints:
-    """Return by row how many cells and entries of sets the files have of the unit that begins there. Raises DamagedError."""
+    """Return by row of a snapshot how many cells and entries of sets the files have of the unit that begins there. Raises DamagedError."""
     counts = np.zeros((fold.state.cell_rows, 2), np.int64)
     if fold.state.spilled.files and not core.count_hidden_units(
         fold.state.arrays.native, len(counts), counts
     ):
         raise fold.state.spilled.damaged(-1)
-    return counts
+    used: Ints = counts[fold.state.cells.array[: len(counts), Cell.KEY] != FREE]
+    return used
 
 
 def _with_combos(cells: Ints, combos: Ints) -> Ints:

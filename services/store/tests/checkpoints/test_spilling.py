@@ -59,6 +59,7 @@ from ..store_driver import BASE, DAY, Driver, metric
 
 pytestmark = pytest.mark.ci
 
+MONTH_KEYS = 4  # of the events of `Spilled.send`: the days of one month, and the periods of three
 SCHEMAS = [
     metric(
         5,
@@ -122,7 +123,7 @@ class Spilled(SpilledDriver):
 
 
 def filled() -> Spilled:
-    """Return a store with cells in two files and in memory, and a checkpoint."""
+    """Return a store with cells in two files for each month and in memory, and a checkpoint."""
     driver = Spilled()
     for record in SCHEMAS:
         driver.schema(0, record, BASE)
@@ -142,14 +143,14 @@ def test_a_restart_maps_the_files() -> None:
     driver = filled()
     fold = driver.partitions[0].fold
     assert fold.state.spilled_cell_count > 60
-    assert len(driver.manifests[0].cell_files) == 2
+    assert len(driver.manifests[0].cell_files) == 2 * MONTH_KEYS
     assert len(driver.manifests[0].alert_files) == 2
     assert driver.manifests[0].format_version == checkpoint.CELLS_FORMAT_VERSION
     driver.check_digests()
     driver.send(3)
     driver.sync()
     driver.spill_cells()
-    assert len(driver.files()) == 6
+    assert len(driver.files()) == 3 * (MONTH_KEYS + 1)
     assert driver.partitions[0].fold.alerts.record_bytes() == 0
     before = driver.partitions[0].digest()
     driver.crash()
@@ -197,7 +198,7 @@ def cut_while_spilling(lose_all: bool, samples: int | None, monkeypatch: pytest.
         expected = driver.partitions[0].digest()
         driver.calls = calls
         try:
-            assert driver.spill_cells().merger.count == 2
+            assert driver.spill_cells().merger.count == MONTH_KEYS + 1
             driver.checkpoint(0)
             driver.send(4)
             driver.sync()
@@ -323,7 +324,7 @@ def test_a_start_removes_unlisted_files(has_checkpoint: bool) -> None:
     assert driver.partitions[0].digest() == before
 
 
-@pytest.mark.parametrize("at", [20, 5_000, -8])
+@pytest.mark.parametrize("at", [20, 5_000])
 def test_a_damaged_file_only_costs_time_where_the_log_is_whole(at: int) -> None:
     """The damage is found when the file is opened, or when a record needs the damaged block."""
     driver = filled()
@@ -342,6 +343,23 @@ def test_a_damaged_file_only_costs_time_where_the_log_is_whole(at: int) -> None:
     assert driver.partitions[0].digest() == before
     assert len(driver.reports) == 1
     assert "folding the log again" in driver.reports[0]
+
+
+def test_a_damaged_filter_hides_no_cell() -> None:
+    """A start doesn't read the filter. The damage is found when the file is checked, or before its filter is used."""
+    driver = filled()
+    driver.send(3)
+    driver.sync()
+    before, name = driver.partitions[0].digest(), driver.manifests[0].cell_files[-1]
+    disk = Driver.checkpoints(driver, 0)
+    file = disk.open(name)
+    file.write_sync(file.size() - 64, [bytes(64)])
+    driver.crash()
+    assert driver.partitions[0].digest() == before
+    with pytest.raises(UnsoundError):
+        check_files(disk, driver.manifests[0])
+    with pytest.raises(DamagedError, match=name):
+        driver.partitions[0].fold.state.spilled.files[-1].warm_up()
 
 
 def test_cells_leave_memory_until_they_fit_their_budget() -> None:
@@ -480,12 +498,12 @@ def test_a_merge_that_fails_stops_nothing_else(monkeypatch: pytest.MonkeyPatch) 
     assert len(tries) == 1
     assert spilling.merger.count == 1  # of alerts
     assert fold.state.cell_bytes() == fold.alerts.record_bytes() == 0
-    assert len(fold.state.spilled.files) == 3
+    assert len(fold.state.spilled.files) == 3 * MONTH_KEYS
     turn = 99
     asyncio.run(spilling.merger.merge([driver.partitions[0]]))
-    assert len(fold.state.spilled.files) == 3
+    assert len(fold.state.spilled.files) == 3 * MONTH_KEYS
     asyncio.run(spilling.merger.merge([driver.partitions[0]]))
-    assert len(fold.state.spilled.files) == 1
+    assert len(fold.state.spilled.files) == MONTH_KEYS
     driver.check_digests()
 
 
@@ -537,7 +555,7 @@ def test_the_smallest_files_are_merged_first() -> None:
 def test_there_are_never_more_files_than_can_be_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where merges fail, cells and alerts stay in memory at some point."""
     driver = filled()
-    monkeypatch.setattr(checkpoint, "CELL_FILES_MAX", 2)
+    monkeypatch.setattr(checkpoint, "CELL_FILES_MAX", 3 * MONTH_KEYS - 1)
     monkeypatch.setattr(checkpoint, "ALERT_FILES_MAX", 2)
     driver.send(3)
     driver.sync()
@@ -545,7 +563,7 @@ def test_there_are_never_more_files_than_can_be_sent(monkeypatch: pytest.MonkeyP
     asyncio.run(spilling.relieve())
     asyncio.run(spilling.relieve_alerts())
     fold = driver.partitions[0].fold
-    assert len(fold.state.spilled.files) == len(fold.alerts.files.files) == 2
+    assert (len(fold.state.spilled.files), len(fold.alerts.files.files)) == (2 * MONTH_KEYS, 2)
     assert fold.state.cell_bytes() > 0
     assert fold.alerts.record_bytes() > 0
     driver.check_digests()

@@ -259,7 +259,7 @@ def test_ended_periods_leave_memory_first() -> None:
 
 @pytest.mark.long
 def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fold finds any flipped bit when it opens the file or reads the damaged cells."""
+    """The fold finds any flipped bit when it opens the file, reads the damaged cells, or loads index and filter."""
     monkeypatch.setattr(spilled_module, "PIECE_RECORDS", 64)
     log = random_log(580, 200)
     twin = run(Fold(2), log)
@@ -269,7 +269,6 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
     cold_units.collect(fold, piece, 0, fold.state.cell_rows, set_sizes)
     list(cold_units.collect_sets(fold, piece))
     good = pack_in_memory(2, piece.sorted_records(), piece.record_count, piece.unit_count)
-    blocks = -(-piece.record_count // BLOCK_RECORDS)
     rng = random.Random(5)
     meaningless = 0
     for at in [rng.randrange(len(good)) for _ in range(300)]:
@@ -283,8 +282,9 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
         assert cold_units.evict(other, piece, 0, piece.unit_count) == piece.unit_count
         try:
             assert digest_of(other) == digest_of(twin)
+            other.state.spilled.files[0].warm_up()
         except DamagedError:
-            assert BLOCK_BYTES <= at < BLOCK_BYTES * (1 + blocks)
+            assert at >= BLOCK_BYTES
         else:  # the bit lies in padding
             meaningless += 1
             place_in_block = at % BLOCK_BYTES
@@ -296,6 +296,26 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
         SpilledFile("f", good[:-64], 2)
     with pytest.raises(SpilledFileError):
         SpilledFile("f", np.zeros(0, dtype=np.uint8), 2)
+
+
+def test_a_damaged_index_of_a_cold_file_hides_no_unit() -> None:
+    """A cold file's index was never verified. A look-up that it misleads fails, and never misses the unit."""
+    fold = Fold(0)
+    fold.put_schema(make_record(1, MetricSchema(code="m")), 0)
+    data, columns = place(build_payload([event(account, "m", time=BASE) for account in range(200)]))
+    fold.apply(data, columns, None, 1, BASE)
+    spill(fold)
+    (file,) = fold.state.spilled.files
+    blocks = -(-file.records // BLOCK_RECORDS)
+    index = file.data[BLOCK_BYTES * (1 + blocks) :][: 24 * blocks].view(np.int64).reshape(-1, 3)
+    for wrong in (0, 199):
+        index[6:8, 1], failures = wrong, 0
+        for account in range(200):
+            try:
+                assert period_stats(fold, account, 0, BASE)[0].count == 1
+            except DamagedError:
+                failures += 1
+        assert 0 < failures < 200
 
 
 def test_an_event_for_a_damaged_unit_stops_the_fold() -> None:

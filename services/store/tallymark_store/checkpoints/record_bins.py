@@ -1,0 +1,49 @@
+"""Distributes more records of cells than memory holds among numbered bins, through a temporary file."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell
+from tallymark_runtime.disk import File
+from tallymark_store.fold.cells import CELL_BYTES
+
+Ints = npt.NDArray[np.int64]
+
+
+class RecordBins:
+    """Bins of records in an empty file, which the caller closes and removes. A bin keeps the order of its records."""
+
+    def __init__(self, file: File) -> None:
+        self._file = file
+        self._count = 0  # of all records
+        self._runs: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)  # by bin: first record, count
+
+    @property
+    def numbers(self) -> list[int]:
+        """The bins that have records, ascending."""
+        return sorted(self._runs)
+
+    def add(self, numbers: Ints, records: Ints) -> None:
+        """Put each record into the bin of its number. Raises DiskError."""
+        order = np.argsort(numbers, kind="stable")
+        self._file.write(self._count * CELL_BYTES, [records[order].reshape(-1).view(np.uint8)])
+        found, counts = np.unique(numbers, return_counts=True)
+        for number, count in zip(found.tolist(), counts.tolist(), strict=True):
+            self._runs[number].append((self._count, count))
+            self._count += count
+
+    def count(self, number: int) -> int:
+        """Return how many records a bin has."""
+        return sum(count for _, count in self._runs[number])
+
+    def pieces(self, number: int) -> Iterator[Ints]:
+        """Yield the records of a bin. Raises DiskError."""
+        for first, count in self._runs[number]:
+            yield (
+                self._file.read(first * CELL_BYTES, count * CELL_BYTES).view(np.int64).reshape(-1, Cell.WORDS)
+            )

@@ -1,0 +1,97 @@
+"""Deletes the cells of ended time, for retention.
+
+Each metric has **floors**: the lowest starts of its days, periods and own months that are kept. They are a pure function of the
+log. Raising them removes the units below from memory, and hides those in files, so every replica loses the same units at the
+same offset, whatever it has spilled. `checkpoints.spill_merger` removes the hidden units from files later; until then they count
+as spilled cells.
+
+A unit that an event makes below the floors never goes to a file, and stays until the floors rise again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Floors
+from tallymark_store.fold import cell_months, units
+from tallymark_store.fold.cell_months import DAY_NS, OWN_MONTHS_END
+from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.state import FoldState
+from tallymark_store.fold.unit_files import SpilledFile, merged_records
+
+Ints = npt.NDArray[np.int64]
+
+_OWN_MONTH_NS_MAX: Final = 35 * DAY_NS
+_HIGHEST: Final = 2**63 - 1
+
+
+def drop_cells(state: FoldState, schemas: SchemaTable, cutoffs: Mapping[int, tuple[int, int]]) -> None:
+    """Delete the days and periods that have ended by some instants, with their sets and thresholds.
+
+    Call it while the fold applies a record. An own month goes if it began more than 35 days before the instant.
+
+    Args:
+        state: the totals.
+        schemas: the metrics.
+        cutoffs: by slot, the instant for days and the instant for periods; 0 keeps them all.
+
+    Raises:
+        DamagedError: a file is damaged that has a copy of a unit in memory. Nothing is deleted then.
+    """
+    floors = np.zeros((schemas.count, Floors.WORDS), dtype=np.int64)
+    for slot, (days_ns, periods_ns) in cutoffs.items():
+        floors[slot, Floors.DAYS] = schemas.day_of(slot, days_ns)[0]
+        floors[slot, Floors.PERIODS] = schemas.period_of(slot, periods_ns)[0]
+        floors[slot, Floors.OWN_MONTHS] = periods_ns - _OWN_MONTH_NS_MAX
+    before = np.zeros_like(floors)
+    before[: len(state.floors)] = state.floors
+    if (floors > before).any():
+        state.raise_floors(np.maximum(floors, before))
+
+
+def may_have_dropped(key: int, floors: Ints) -> bool:
+    """Return whether the files of a month key may have units below the floors."""
+    is_period, start, _ = cell_months.bounds_of(key)
+    if start < OWN_MONTHS_END:
+        return start & _HIGHEST < int(floors[:, Floors.OWN_MONTHS].max())
+    return max(start, 0) < int(floors[:, Floors.PERIODS if is_period else Floors.DAYS].max())
+
+
+class Dropped(NamedTuple):
+    """What some files have below the floors, and what they have besides."""
+
+    cells: int
+    members: int
+    kept_records: int
+
+
+def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Dropped:
+    """Count what the files of a month have below the floors. Raises DamagedError."""
+    cells = members = kept = 0
+    for records in merged_records(partition, files):
+        dropped = records[_are_dropped(records, floors)]
+        more_cells, more_members = units.counts_of(dropped)
+        cells, members, kept = cells + more_cells, members + more_members, kept + len(records) - len(dropped)
+    return Dropped(cells, members, kept)
+
+
+def kept_records(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
+    """Yield the merged records of some files, without those below the floors. Raises DamagedError."""
+    for records in merged_records(partition, files):
+        if len(kept := records[~_are_dropped(records, floors)]):
+            yield kept
+
+
+def _are_dropped(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
+    """Return which records lie below the floors, as the core's `is_below_floors` does."""
+    slots, starts = records[:, Cell.KEY] & 0xFFFFFFFF, records[:, Cell.START]
+    is_own = starts < OWN_MONTHS_END
+    columns = np.where(units.combos_of(records) >= units.MEMBERS, Floors.PERIODS, Floors.DAYS)
+    lowest = floors[np.minimum(slots, len(floors) - 1), np.where(is_own, Floors.OWN_MONTHS, columns)]
+    times = np.where(is_own, starts & _HIGHEST, np.maximum(starts, 0))
+    found: npt.NDArray[np.bool_] = (slots < len(floors)) & (times < lowest)
+    return found
