@@ -150,6 +150,10 @@ class BillSimulation(CallSimulation):
             role.kill()
             role.start()
         self._go(cluster.is_serving, "started")
+        # Closed bills and settled adjustments are then read from files, or from memory, depending on the leader.
+        for process in self.processes.values():
+            if self.rng.random() < 0.7:
+                process.checkpoint()
         for history in self._histories:
             history.set_round(self._client, self._now)
 

@@ -76,7 +76,7 @@ class Closed(msgspec.Struct, frozen=True, kw_only=True):
 
     closed: int  # the number of bills that this call closed
     closed_before: int  # the number of bills that were already closed
-    running: int  # the number of bills that stay open because their period has not ended
+    running: int  # the number of active accounts' bills that stay open because their period has not ended
     unanswered: dict[str, str]  # by account, why its bill can't be computed and stays open
 
 

@@ -48,16 +48,16 @@ class AsyncAdjustments:
 
         `account` restricts the list to one account. `settled=True` also includes settled adjustments.
         """
-        found = await self._lines(metric_code, account, timeout)
+        found = await self._lines(metric_code, account, timeout, only_open=not settled)
         return [adjustment_of(one) for one in found if settled or one.settlement is None]
 
     async def _lines(
-        self, metric_code: str, account: Account | None, timeout: float | None
+        self, metric_code: str, account: Account | None, timeout: float | None, *, only_open: bool = False
     ) -> Sequence[AdjustmentLine]:
         number = None if account is None else await self._client._number_of(account, timeout)
 
         async def read(partition: int) -> Sequence[AdjustmentLine]:
-            call, found = AdjustmentList(partition, metric_code, number), []
+            call, found = AdjustmentList(partition, metric_code, number, only_open=only_open), []
             while True:
                 page: AdjustmentsPage = await self._client._call(call, AdjustmentsPage, timeout)
                 found += page.adjustments

@@ -148,7 +148,7 @@ class View(enum.IntEnum):
 
     SHOWN = 0
     CLOSING = 1  # lines have groups by all dimensions; bills that are running or closed have no lines
-    REVIEW = 2  # as CLOSING for closed lines, with the lines as they would be now in `present`, and with all adjustments
+    REVIEW = 2  # as CLOSING for closed lines, with the lines as they would be now in `present`, and with their adjustments
     SHARE = 3  # as REVIEW for features and plans alone, as if no bill were closed
 
 
@@ -205,6 +205,7 @@ class MarksResult(Message, frozen=True):
     of_all: Mark | None  # that a load has caused; where accounts are named, their own marks include it
     months: list[int]  # with closed bills
     as_of: int
+    ends: dict[int, int] = {}  # of some of `marks`: lines that start later haven't changed
 
 
 class OpenSince(Message, frozen=True, tag="open_since"):

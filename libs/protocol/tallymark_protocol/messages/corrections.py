@@ -200,6 +200,7 @@ class AdjustmentList(Message, frozen=True, tag="adjustment_list"):
     metric_code: str
     account_id: int | None = None
     cursor: int = 0
+    only_open: bool = False  # whether the answer may leave out settled adjustments, which lie in files
 
 
 class AdjustmentSettle(Message, frozen=True, tag="adjustment_settle"):

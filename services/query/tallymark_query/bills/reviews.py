@@ -31,7 +31,10 @@ from tallymark_protocol.messages import (
     StoreBills,
     View,
 )
-from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number, month_spec
+from tallymark_protocol.periods.account_months import MARGIN_NS
+from tallymark_protocol.periods.bill_periods import month_number, month_spec
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import joint_mark
 from tallymark_query.bills.dependencies import Surroundings
@@ -45,6 +48,8 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+# After an instant, within which the bill ends that has it.
+_BILLED_NS: Final = 35 * DAY_NS + MARGIN_NS
 _ATTEMPTS_MAX: Final = 5
 _READ_S: Final = 30.0  # for each page of a review that no caller's time bounds
 
@@ -147,17 +152,19 @@ class _Review:
         with with_deadline(self._seconds):
             joins = self._joins = await self._around.final_joins()
         targets: dict[int, dict[int, Mark]] = {}  # by partition and account
+        ends: dict[int, int] = {}  # by account, as in MarksResult
         for account, mark in found.marks.items():
             for payer in (account, *joins.payers(account)):
                 own = targets.setdefault(self._reader.home(payer), {})
                 own[payer] = joint_mark(own[payer], mark) if payer in own else mark
+                ends[payer] = max(ends.get(payer, 0), found.ends.get(account, TIME_END_NS))
         for number, marks in sorted(targets.items()):
             closed = (
                 found.months
                 if number == partition
                 else (await self._ask(number, MarksGet([]), MarksResult)).months
             )
-            for month, accounts in sorted(self._months(marks, closed).items()):
+            for month, accounts in sorted(self._months(marks, ends, closed).items()):
                 while accounts:
                     after = await self._compare(
                         number, BillsRead(QueryBills(month_spec(month)), View.REVIEW, accounts), marks
@@ -169,14 +176,18 @@ class _Review:
                 await self._change(partition, MarksClear(found.as_of, done))
         return not self._is_overtaken
 
-    def _months(self, marks: Mapping[int, Mark], closed: Sequence[int]) -> dict[int, list[int]]:
+    def _months(
+        self, marks: Mapping[int, Mark], ends: Mapping[int, int], closed: Sequence[int]
+    ) -> dict[int, list[int]]:
         """Return by month the accounts whose bills a mark may concern."""
         found: dict[int, list[int]] = {}
-        last = month_number(self._around.clock.now_ns()) + 1
+        next_month = month_number(self._around.clock.now_ns()) + 1
         for account, mark in sorted(marks.items()):
-            first = max(month_number(mark.since_ns) - 1, FIRST_MONTH)
+            first, last = _first_month(mark), month_number(ends[account] + _BILLED_NS)
             for month in (
-                range(first, last + 1) if mark.is_sealed else [one for one in closed if one >= first]
+                range(first, min(last, next_month) + 1)
+                if mark.is_sealed
+                else [one for one in closed if first <= one <= last]
             ):
                 found.setdefault(month, []).append(account)
         return found
@@ -188,8 +199,8 @@ class _Review:
         with with_deadline(self._seconds):
             joins = self._joins = await self._around.final_joins()
         joined = {account: mark for account in joins.accounts if self._reader.home(account) == partition}
-        await self.of_marks(partition, msgspec.structs.replace(found, marks=joined))
-        for month in [one for one in found.months if one >= month_number(mark.since_ns) - 1]:
+        await self.of_marks(partition, msgspec.structs.replace(found, marks=joined, ends={}))
+        for month in [one for one in found.months if one >= _first_month(mark)]:
             after: int | None = -1
             while after is not None and not self._is_overtaken:
                 after = await self._compare(
@@ -260,6 +271,11 @@ class _Review:
     async def _ask(self, partition: int, call: BillsChange | MarksGet, kind: type[T]) -> T:
         with with_deadline(self._seconds):
             return await self._around.asking.ask(partition, StoreBills(partition, call), kind)
+
+
+def _first_month(mark: Mark) -> int:
+    """Return the first month whose bills a mark may concern. A bill is named by the clocks of its own zone."""
+    return month_number(mark.since_ns - MARGIN_NS)
 
 
 def _overtaken() -> UnavailableError:

@@ -6,7 +6,7 @@ from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import rfc3339
-from tallymark_store.calls.bills.adjustments import last_closed
+from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from

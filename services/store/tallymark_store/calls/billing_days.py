@@ -13,7 +13,7 @@ from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_protocol.periods.boundaries import day_of, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable, transitions
-from tallymark_store.calls.bills.adjustments import last_closed
+from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.earlier_usage import fixed_usage_until, may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import BILLS, TERMS
@@ -148,14 +148,8 @@ def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
     fold = partition.fold
     if from_ns >= fold.bills.marks.until_ns:
         return 0
-    closed = fold.bills.closed
-    ends: list[int] = [
-        end_ns
-        for month in closed.entries
-        for end_ns in closed.between(month, account, account)["end_ns"].tolist()
-    ]
-    changes = [fold.corrections.adjustments[name][1].change for name in fold.bills.details]
-    return max([0, *ends, *(one.end_ns for one in changes if one.account_id == account)])
+    ends = [one.change.end_ns for one in fold.adjustments.of(account) if one.details is not None]
+    return max([fold.bills.closed.stored_until(account), *ends])
 
 
 def _closing_ns(partition: Partition, account: int, billing: Billing) -> int:

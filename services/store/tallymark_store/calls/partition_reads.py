@@ -83,7 +83,7 @@ class PartitionReads:
         self._catalog = catalog
         self._clock = clock
         self._archiving = archiving
-        self._offload = offload
+        self.offload = offload
         self._aside = aside
         self._reads: dict[int, tuple[Fold, Reads]] = {}  # by partition, with the fold that they read
 
@@ -125,7 +125,7 @@ class PartitionReads:
         found = await self._compute(partition, call)
         if isinstance(call, StoreTotals):
             if call.unsealed and isinstance(found, TotalsResult):
-                found = await unsealed(self, self._offload, partition, call, found)
+                found = await unsealed(self, self.offload, partition, call, found)
             if call.by_part:
                 found = self._with_log_time(partition, call, found)
             if call.with_name and call.account_id is not None:
@@ -321,13 +321,13 @@ class PartitionReads:
                 return is_last
             return read.step(events_max)
         try:
-            is_done: bool = await self._offload(read.step)
+            is_done: bool = await self.offload(read.step)
         except FileAwayError as error:
             # The step has done nothing, and no thread waits while the file is fetched.
             assert self._archiving.archiver is not None, "the file is of an archive"
             async with self._archiving.archiver.files.at_hand(partition.partition, error.file):
                 self._store.folding.check_kept(partition)
-                is_done = await self._offload(read.step)
+                is_done = await self.offload(read.step)
         return is_done
 
     async def _read_nothing(self, partition: Partition, call: Read, code: str) -> Message:

@@ -46,6 +46,7 @@ _PAGE_BYTES: Final = 200  # of closed bills, without its data
 _ADJUSTMENT_BYTES: Final = 900
 _CORRECTION_BYTES: Final = 2_000  # without its arrays
 _ENTRY_BYTES: Final = 250  # of a dictionary of small objects, by account or id
+_NUMBER_ENTRY_BYTES: Final = 120  # of a dictionary of numbers by account
 _DEFINITION_BYTES: Final = 2_000  # of one version of a metric, a feature or a plan
 _ARCHIVE_FILE_BYTES: Final = 700
 
@@ -118,11 +119,14 @@ def _of_bills(fold: Fold) -> dict[str, int]:
     return {
         "closed_bills": sum(len(page.data) + len(page.texts) + _PAGE_BYTES for page in bills.closed.pages)
         + sum(entries.nbytes for entries in bills.closed.entries.values())
-        + _ADJUSTMENT_BYTES * len(bills.plans.frozen),
+        + len(bills.closed.spans)
+        + _NUMBER_ENTRY_BYTES * len(bills.closed.ends)
+        + _ENTRY_BYTES * sum(map(len, bills.closed.closings.values())),
         "corrections": _ADJUSTMENT_BYTES * len(corrections.adjustments)
         + _CORRECTION_BYTES * len(corrections.by_name)
         + 2 * corrections.out.nbytes
-        + _ENTRY_BYTES * (len(corrections.refunded) + len(bills.details) + len(bills.settled)),
+        + _ENTRY_BYTES
+        * (len(corrections.refunded) + len(bills.details) + len(bills.settled) + len(bills.differences)),
         "marks": _ENTRY_BYTES * marks + _ENTRY_BYTES * len(fold.amounts_end),
     }
 

@@ -1,6 +1,7 @@
 """Runs corrections at the leader of a partition (ADR 28).
 
     calls             handles the calls, and keeps long work running between them
+    adjustment_lists  lists adjustments, and finds them by id; `month_accounts` lists the accounts with month records
     work              drives a correction from the selection of events to the last step
     event_reader      reads raw events for a correction
     selection         which events a correction selects, and which events of derived metrics belong to them

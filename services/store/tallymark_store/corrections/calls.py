@@ -23,9 +23,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import (
-    AdjustmentInfo,
-    AdjustmentLine,
-    AdjustmentList,
     AdjustmentSettle,
     AdjustmentsPage,
     CorrectionEffect,
@@ -40,9 +37,9 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_CODE, PLANS_UID
 from tallymark_protocol.rules.corrections import check_settlement, check_terms
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_store.corrections.adjustment_lists import PAGE_ADJUSTMENTS, AdjustmentLists
 from tallymark_store.corrections.work import Tools, Work
 from tallymark_store.fold.correction_steps import Settle
-from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
 T = TypeVar("T")
@@ -50,7 +47,7 @@ T = TypeVar("T")
 _WAIT_S: Final = 1.0  # for which a call waits for its work
 _KEPT_S: Final = 60.0  # for which the effect of finished work waits for its caller
 _JOBS_MAX: Final = 1_024  # under way, or waiting for their callers
-_PAGE: Final = 200  # corrections in an answer; there are ten times as many adjustments
+_PAGE: Final = 200  # corrections in an answer
 
 
 class _Job:
@@ -92,15 +89,8 @@ class CorrectionCalls:
             raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
         if isinstance(call, CorrectionList):
             return _corrections(partition, call, uid)
-        found = [
-            one.id
-            for own, one in partition.fold.corrections.adjustments.values()
-            if own == uid and _is_of(one, call)
-        ]
-        page, cursor = _page(found, call.cursor, 10 * _PAGE)
-        return AdjustmentsPage(
-            [adjustment_line(partition, name) for name in page], cursor, _is_due(partition, call.account_id)
-        )
+        page, cursor = await AdjustmentLists(partition, self._tools.offload, uid, call.account_id).page(call)
+        return AdjustmentsPage(page, cursor, _is_due(partition, call.account_id))
 
     @asynccontextmanager
     async def turn(self, partition: Partition) -> AsyncIterator[None]:
@@ -165,14 +155,19 @@ class CorrectionCalls:
 
     async def _settle(self, partition: Partition, call: AdjustmentSettle, uid: int) -> AdjustmentsPage:
         check_settlement(call.settlement)
-        if len(call.ids) > 10 * _PAGE:
+        if len(call.ids) > PAGE_ADJUSTMENTS:
             raise InvalidRequestError(
-                f"a call settles at most {10 * _PAGE} adjustments", code=ErrorCode.TOO_LARGE
+                f"a call settles at most {PAGE_ADJUSTMENTS} adjustments", code=ErrorCode.TOO_LARGE
             )
-        open_ids = []
+        lists = AdjustmentLists(partition, self._tools.offload, uid, call.account_id)
+        generation = self._store.generation(call.partition)
+        known, open_ids = await lists.by_id(call.ids), []
+        # Another leader may have settled some while files were read.
+        if self._store.generation(call.partition) != generation:
+            raise UnavailableError("the partition's leadership has changed", code=ErrorCode.NOT_LEADER)
         for name in call.ids:
-            own, found = partition.fold.corrections.adjustments.get(name, (0, None))
-            if found is None or own != uid or not _is_of(found, call):
+            found = known.get(name)
+            if found is None:
                 raise NotFoundError(f"{call.metric_code!r} has no adjustment {name!r:.80}")
             if found.settlement is None:
                 open_ids.append(name)
@@ -183,8 +178,13 @@ class CorrectionCalls:
                 )
         if open_ids:
             self._store.control_records.append_correction(partition, Settle(open_ids, call.settlement))
+            settled_ns = partition.judged.last_append_ns
             await self.wait_folded(partition)
-        return AdjustmentsPage([adjustment_line(partition, name) for name in call.ids])
+            for name in open_ids:
+                known[name] = msgspec.structs.replace(
+                    known[name], settlement=call.settlement, settled_ns=settled_ns
+                )
+        return AdjustmentsPage([known[name] for name in call.ids])
 
 
 def _with_advice(error: Exception) -> Exception:
@@ -203,25 +203,9 @@ def _with_advice(error: Exception) -> Exception:
     )
 
 
-def _is_of(adjustment: AdjustmentInfo, call: AdjustmentList | AdjustmentSettle) -> bool:
-    return call.account_id in {None, adjustment.change.account_id}
-
-
 def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]:
     first = max(cursor, 0)
     return items[first : first + size], first + size if first + size < len(items) else 0
-
-
-def adjustment_line(partition: Partition, name: str, due_ns: int = 0) -> AdjustmentLine:
-    """Return an adjustment as answers have it."""
-    fold = partition.fold
-    uid, one = fold.corrections.adjustments[name]
-    (change,) = named(partition.judged.names, [one.change])
-    return AdjustmentLine(
-        name, change, one.correction, one.is_revert, one.created_ns, one.settlement, one.settled_ns, uid,
-        fold.bills.details.get(name), due_ns, fold.bills.settled.get(name),
-        plans=fold.bills.plans.differences.get(name, []), is_after_terms=change.end_ns > fold.rules.terms_ns,
-    )  # fmt: skip
 
 
 def _is_due(partition: Partition, account: int | None) -> bool:

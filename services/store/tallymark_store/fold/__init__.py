@@ -5,7 +5,8 @@ Applying records:
     fold                           `Fold`: a partition's totals, and how each record changes them
     state                          the arrays of cells, sets and thresholds: their capacity and sizes
     alert_records                  the alert records, in memory and in files
-    bills, closed_bills            closed bills and their adjustments
+    bills, closed_bills            the state for bills; which bills are closed
+    bill_pages, adjustments        the encoding of closed bills; open and settled adjustments
     bill_marks, late_events        changes that may affect closed bills
     level_marks                    changes that may have shifted a level
 

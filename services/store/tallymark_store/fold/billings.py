@@ -57,6 +57,7 @@ class Billings:
         ] = []  # each with the offset of the record that has brought it
         self._zone_tables = _NO_ZONES  # `zone_starts` and `zones` of the core
         self._found = np.empty(8, np.int64)  # what the core writes about one account
+        self._accounts = 0, np.zeros(0, np.uint64)  # a number of rows, and `accounts` of these
         # From the first row on:
         self._rows: Arena
         self._cache: Arena
@@ -66,6 +67,17 @@ class Billings:
     def rows(self) -> Rows:
         """All rows, in the order of their records."""
         return self._rows.array[: self.count] if self.count else np.zeros(0, BILLING)
+
+    @property
+    def accounts(self) -> npt.NDArray[np.uint64]:
+        """The accounts with a row, ascending."""
+        count, known = self._accounts
+        if count != self.count:
+            new = np.unique(self.rows["account"][count:])
+            places = known.searchsorted(new)
+            is_new = places == known.searchsorted(new, "right")
+            self._accounts = self.count, np.insert(known, places[is_new], new[is_new])
+        return self._accounts[1]
 
     @property
     def memory_bytes(self) -> int:
@@ -195,7 +207,7 @@ class Billings:
         kept = self._below(applied)
         if kept < self.count:
             core.unindex_billings(self.native, kept, self.count)
-            self.count = kept
+            self.count, self._accounts = kept, (0, np.zeros(0, np.uint64))
         self._zones = [(offset, zone) for offset, zone in self._zones if offset < applied]
         self._zone_tables = _NO_ZONES
 

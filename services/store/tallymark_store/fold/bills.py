@@ -11,7 +11,6 @@ import numpy.typing as npt
 
 from tallymark_protocol.messages import (
     AdjustmentDetails,
-    AdjustmentInfo,
     BillsAdjust,
     BillsChange,
     BillsWatch,
@@ -23,24 +22,17 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.bill_periods import month_bounds, month_name
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.adjustments import Adjustments
 from tallymark_store.fold.bill_marks import Marks
-from tallymark_store.fold.closed_bills import ENTRY, ClosedBills, Closing, with_values
-from tallymark_store.fold.correction_steps import ClosedPage, LinesFinal, Settle, Step
-from tallymark_store.fold.corrections import Corrections
-from tallymark_store.fold.erased import ERASED_TEXT
+from tallymark_store.fold.bill_pages import encoded_bills
+from tallymark_store.fold.closed_bills import ENTRY, ClosedBills
+from tallymark_store.fold.correction_steps import ClosedPage, LinesFinal, ShedBills, Step
 from tallymark_store.fold.level_marks import LevelMarks
+from tallymark_store.fold.month_records import MonthRecords
 
 T = TypeVar("T")
 
 _LONGEST_NS: Final = 35 * DAY_NS  # of a line
-
-
-class ClosedPlans(msgspec.Struct):
-    """The plan lines that no page of closed bills has."""
-
-    # By account and end, of closed bills that store none: the lines as they were before a fact reached them.
-    frozen: dict[int, dict[int, list[PlanLine]]] = {}
-    differences: dict[str, list[PlanLine]] = {}  # by the id of an adjustment
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True):
@@ -52,20 +44,22 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Bills(msgspec.Struct):
-    """The bills of a fold. `Corrections.adjustments` has their adjustments, too."""
+    """What a fold keeps of bills in memory. `Corrections.adjustments` has the adjustments that these ids name."""
 
     closed: ClosedBills = msgspec.field(default_factory=ClosedBills)
     marks: Marks = msgspec.field(default_factory=Marks)
     details: dict[str, AdjustmentDetails] = {}  # by id, of the adjustments that reviews have made
     settled: dict[str, tuple[int, int]] = {}  # by id: the account and the end of the bill that has settled it
     levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
-    plans: ClosedPlans = msgspec.field(default_factory=ClosedPlans)
+    # From rules 13 on:
+    differences: dict[str, list[PlanLine]] = {}  # by id, the plan lines of adjustments
     awaited: dict[int, list[Awaited]] = {}  # by account
 
     def take(
         self,
-        change: BillsChange | ClosedPage | LinesFinal,
-        corrections: Corrections,
+        change: BillsChange | ClosedPage | LinesFinal | ShedBills,
+        adjustments: Adjustments,
+        records: MonthRecords,
         place: tuple[int, int],
         append_ns: int,
     ) -> None:
@@ -74,19 +68,23 @@ class Bills(msgspec.Struct):
         if isinstance(change, BillsWatch):
             marks.until_ns = max(marks.until_ns, change.until_ns)
         elif isinstance(change, ClosedPage):
-            self._take_page(change, corrections, append_ns)
+            self._take_page(change, adjustments, records, append_ns)
             self._mark_again(change, [account for account, _ in change.bills], change.as_of, offset)
         elif isinstance(change, ClosingEnd):
-            self.closed.closings[change.month] = [
-                *self.closed.closings.get(change.month, ()),
-                Closing(change, append_ns),
-            ]
             self._mark_again(change, list(marks.accounts), change.began, offset)
+            if adjustments.has_records:
+                marks.forget(change.began)
+                change = msgspec.structs.replace(change, joined=[])
+            self.closed.add_closing(change, append_ns)
         elif isinstance(change, BillsAdjust):
-            self._take_adjustments(change, corrections, place, append_ns)
+            marks.note_review(change.accounts, offset)
+            adjustments.add(change.adjustments, place, append_ns)
         elif isinstance(change, LinesFinal):
             for line in change.lines:
                 self._take_final_line(*line, offset)
+        elif isinstance(change, ShedBills):
+            self.closed.shed(change.pages, records)
+            adjustments.shed(change.adjustments)
         else:
             marks.clear(change, offset)
 
@@ -102,18 +100,18 @@ class Bills(msgspec.Struct):
         if left:
             self.awaited[account] = left
 
-    def _take_page(self, change: ClosedPage, corrections: Corrections, append_ns: int) -> None:
-        if change.bills:
-            self.closed.add(
-                change.month, change.bills, msgspec.structs.replace(change.page, closed_ns=append_ns)
-            )
-        ids = []
+    def _take_page(
+        self, change: ClosedPage, adjustments: Adjustments, records: MonthRecords, append_ns: int
+    ) -> None:
+        page = msgspec.structs.replace(change.page, closed_ns=append_ns)
+        if change.bills and adjustments.has_records:
+            self.closed.add(change.month, encoded_bills(page), records)
+        elif change.bills:
+            self.closed.add_page(change.month, change.bills, page)
+        bills: dict[str, tuple[int, int]] = {}
         for name, account, end_ns in change.settled:
-            _, known = corrections.adjustments.get(name, (0, None))
-            if known is not None and known.settlement is None:
-                self.settled[name] = account, end_ns
-                ids.append(name)
-        corrections.take_settlement(Settle(ids, Settlement("bill", month_name(change.month))), append_ns)
+            bills.setdefault(name, (account, end_ns))
+        adjustments.settle(bills, Settlement("bill", month_name(change.month)), append_ns)
 
     def _mark_again(
         self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
@@ -124,23 +122,8 @@ class Bills(msgspec.Struct):
         for account in change.joined:
             self.marks.mark(account, Mark(since_ns, TIME_END_NS), offset, is_effect=True)
 
-    def _take_adjustments(
-        self, change: BillsAdjust, corrections: Corrections, place: tuple[int, int], append_ns: int
-    ) -> None:
-        self.marks.note_review(change.accounts, place[1])
-        for number, line in enumerate(change.adjustments):
-            name, settled_ns = f"{place[0]}-{place[1]}-{number}", append_ns if line.settlement else 0
-            made = AdjustmentInfo(
-                name, line.change, line.correction, line.is_revert, append_ns, line.settlement, settled_ns
-            )
-            corrections.adjustments[name] = line.uid, made
-            if line.details is not None:
-                self.details[name] = line.details
-            if line.plans:
-                self.plans.differences[name] = line.plans
-
-    def take_step(self, step: Step, offset: int) -> None:
-        """Mark the accounts of a correction's step, if it reaches into closed lines."""
+    def take_step(self, step: Step, offset: int, until_ns: int) -> None:
+        """Mark the accounts of a correction's step, if it reaches into closed lines. `until_ns` as in `Marks.mark`."""
         for account, uid, first_ns, last_ns in step.awaited:
             mark = Mark(first_ns, first_ns, True, step.terms.name, step.is_revert)
             self.awaited.setdefault(account, []).append(Awaited(uid, last_ns, mark))
@@ -149,9 +132,9 @@ class Bills(msgspec.Struct):
         since_ns, deferred = step.times[0], set(step.deferred)
         for account in sorted(deferred.union(step.accounts) if since_ns < self.marks.until_ns else deferred):
             mark = Mark(since_ns, since_ns, account in deferred, step.terms.name, step.is_revert)
-            self.marks.mark(account, mark, offset)
+            self.marks.mark(account, mark, offset, until_ns=until_ns)
 
-    def erase(self, accounts: Collection[int], corrections: Corrections) -> None:
+    def erase(self, accounts: Collection[int]) -> None:
         """Replace what may name some erased customers."""
         self.closed.erase(accounts)
         self.marks.erase(accounts)
@@ -160,9 +143,6 @@ class Bills(msgspec.Struct):
                 Awaited(one.uid, one.last_ns, Mark(one.mark.since_ns, one.mark.changed_ns, is_sealed=True))
                 for one in self.awaited[account]
             ]
-        for name, details in self.details.items():
-            if details.groups and corrections.adjustments[name][1].change.account_id in accounts:
-                self.details[name] = without_free_values(details)
 
     def share(
         self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
@@ -178,24 +158,23 @@ class Bills(msgspec.Struct):
 
         levels = self.levels
         return Bills(
-            self.closed.share(is_own),
-            msgspec.structs.replace(self.marks, accounts=own(self.marks.accounts)),
+            self.closed.share(is_own, own(self.closed.ends)),
+            msgspec.structs.replace(self.marks, accounts=own(self.marks.accounts), ends=own(self.marks.ends)),
             named(self.details),
             named(self.settled),
             LevelMarks(levels.metrics, own(levels.accounts), levels.loads, levels.latest_ns),
-            ClosedPlans(own(self.plans.frozen), named(self.plans.differences)),
+            named(self.differences),
             own(self.awaited),
         )
 
     def encoded(self) -> bytes:
         """Return the state for a checkpoint and a digest; nothing where there is none."""
-        if self.marks == Marks() and not (self.details or self.levels.metrics or self.awaited):
+        others = self.details, self.levels.metrics, self.awaited, self.closed.ends
+        if self.marks == Marks() and not any(others):
             return b""
-        fields = msgspec.structs.asdict(self)
-        if (
-            self.plans == ClosedPlans() and not self.awaited
-        ):  # as a replica of rules 12 has it, for the digest
-            del fields["plans"], fields["awaited"]
+        fields = _fields(self, ("differences", "awaited"))
+        fields["closed"] = _fields(self.closed, ("spans", "ends"))
+        fields["marks"] = _fields(self.marks, ("ends", "forgotten"))
         return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
 
     @classmethod
@@ -204,15 +183,10 @@ class Bills(msgspec.Struct):
         return msgspec.msgpack.decode(data, type=cls, dec_hook=_entries_of) if data else cls()
 
 
-def without_free_values(details: AdjustmentDetails) -> AdjustmentDetails:
-    """Return the details of an erased account's adjustment."""
-    texts: dict[str, str] = {}
-    groups = with_values(
-        details.groups or (),
-        details.source.free,
-        lambda text: texts.setdefault(text, f"{ERASED_TEXT}.{len(texts)}"),
-    )
-    return msgspec.structs.replace(details, groups=groups) if details.groups else details
+def _fields(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
+    """Return the fields of some state, without the empty ones of rules 13: a replica of an older release has the same digest."""
+    fields = msgspec.structs.asdict(state)
+    return {name: value for name, value in fields.items() if value or name not in later}
 
 
 def _entries_of(_kind: Any, data: bytes) -> npt.NDArray[Any]:

@@ -1,43 +1,43 @@
-"""Stores a partition's closed bills in compressed, immutable pages.
+"""Knows which of a partition's bills are closed, without reading a file. The bills themselves are month records.
 
-A bill without lines or adjustments isn't stored: the end of a closing represents all such bills. The values of free dimensions are
-stored separately from their page, so that an erasure can replace them without touching any quantity.
+A bill without lines or adjustments isn't stored: the end of a closing stands for all such bills, and for the stored bills that it
+covers. Other stored bills are known by their spans of time. An account's adjacent spans are merged, so closing single accounts month
+after month takes no more memory.
+
+A log of rules 12 has no month records. Its bills stay in memory as the pages that the log has, until the leader has them shed.
 """
 
 from __future__ import annotations
 
 import bisect
-import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.messages import BillInfo, ClosingEnd, GroupValue, LineSource, Row, UsageLine
+from tallymark_protocol.messages import ClosingEnd
 from tallymark_protocol.periods.account_months import MARGIN_NS, AccountMonths
-from tallymark_protocol.periods.bill_periods import BillPeriod, bill_periods, month_bounds, month_spec
+from tallymark_protocol.periods.bill_periods import (
+    FIRST_MONTH,
+    BillPeriod,
+    bill_periods,
+    month_bounds,
+    month_number,
+    month_spec,
+)
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.erased import ERASED_TEXT
+from tallymark_store.fold.bill_pages import EncodedBill, Page, encoded_bills, with_texts_of
+from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
-Entries = npt.NDArray[Any]
-Texts = dict[int, list[str]]  # by account
+Rows = npt.NDArray[Any]  # in the order of their accounts
+Mask = npt.NDArray[np.bool_]
 
 ENTRY: Final = np.dtype([("account", "<u8"), ("end_ns", "<i8"), ("page", "<u4"), ("position", "<u4")])
-_NO_ENTRIES: Final[Entries] = np.zeros(0, ENTRY)
-_encode = msgspec.msgpack.Encoder().encode
-_decode_page = msgspec.msgpack.Decoder(tuple[list[LineSource], list[msgspec.Raw]]).decode
-_decode_bill = msgspec.msgpack.Decoder(BillInfo).decode
-_decode_texts = msgspec.msgpack.Decoder(Texts).decode
-
-
-class Page(msgspec.Struct, frozen=True, array_like=True):
-    """Some closed bills of one month."""
-
-    data: bytes  # their sources, and the bills
-    texts: bytes  # `Texts`; in `data`, a free value is its place among its account's texts
-    closed_ns: int = 0
+_SPAN: Final = np.dtype([("account", "<u8"), ("start_ns", "<i8"), ("end_ns", "<i8"), ("month", "<i8")])
+_SEVERAL_MONTHS: Final = -1  # as the month of a span
+_NO_ENTRIES: Final[Rows] = np.zeros(0, ENTRY)
 
 
 class Closing(msgspec.Struct, frozen=True, array_like=True):
@@ -58,86 +58,112 @@ class Closing(msgspec.Struct, frozen=True, array_like=True):
         return is_over and end.has_calendar >= other.has_calendar and set(end.skipped) <= set(other.skipped)
 
 
-def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Callable[[int], bool]) -> Page:
-    """Return bills as they are stored: without names and adjustments."""
-    free = {source.uid: source.free for source in sources if any(source.free)}
-    texts: Texts = {}
-    stored = []
-    for bill in bills:
-        usage, features = bill.usage, bill.features
-        if free or any(line.shares for line in usage):
-            own = texts.setdefault(bill.account_id, [])
-            places = {text: str(place) for place, text in enumerate(own)}
-            usage = [_stored_line(line, free.get(line.uid), places) for line in usage]
-            own[:] = places
-        if any(line.shares for line in features):
-            features = [_without_names(line) for line in features]
-        plans = bill.plans if bill.keeps_plans else []
-        if any(line.account for line in plans):
-            plans = [msgspec.structs.replace(line, account="") for line in plans]
-        period = bill.month, bill.start_ns, bill.end_ns
-        stored.append(
-            BillInfo(
-                bill.account_id, *period, "closed", usage, features, plans=plans, keeps_plans=bill.keeps_plans
-            )
-        )
-    texts = {account: own for account, own in texts.items() if own and not is_erased(account)}
-    return Page(zlib.compress(_encode((sources, stored)), 1), _packed(texts))
-
-
-def _stored_line(line: UsageLine, free: list[bool] | None, places: dict[str, str]) -> UsageLine:
-    if free and line.groups:
-        groups = with_values(line.groups, free, lambda text: places.setdefault(text, str(len(places))))
-        line = msgspec.structs.replace(line, groups=groups)
-    named: UsageLine = _without_names(line)
-    return named
-
-
-def _without_names(line: Any) -> Any:
-    if not line.shares:
-        return line
-    return msgspec.structs.replace(
-        line, shares=[msgspec.structs.replace(one, account="") for one in line.shares]
-    )
-
-
-def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
-    """Return rows with a `group`, in which the values of free dimensions have other texts."""
-    return [
-        msgspec.structs.replace(
-            row,
-            group=[
-                GroupValue(0, replace(value.value)) if is_free and not value.kind else value
-                for value, is_free in zip(row.group, free, strict=True)
-            ],
-        )
-        for row in rows
-    ]
-
-
-def _packed(texts: Texts) -> bytes:
-    return zlib.compress(_encode(texts), 1) if texts else b""
-
-
-def _texts_of(page: Page) -> Texts:
-    found: Texts = _decode_texts(zlib.decompress(page.texts)) if page.texts else {}
-    return found
-
-
 class ClosedBills(msgspec.Struct):
     """The closed bills of a fold. Arrays and pages are replaced, and never changed."""
 
-    pages: list[Page] = []
-    entries: dict[int, Entries] = {}  # ENTRY, by month; in the order of the accounts
+    pages: list[Page] = []  # of rules 12
+    entries: dict[int, Rows] = {}  # ENTRY, by month: the bills of `pages`
     closings: dict[int, list[Closing]] = {}  # by month
+    # From rules 13 on:
+    spans: bytes = b""  # _SPAN: the bills in month records that no closing covers
+    # By account: the end of its last bill or adjusted line in month records.
+    ends: dict[int, int] = {}
 
-    @property
-    def months(self) -> list[int]:
-        """The months with closed bills, ascending."""
-        return sorted({*self.entries, *self.closings})
+    # ------------------------------------------------------------ changes
 
-    def add(self, month: int, bills: Sequence[tuple[int, int]], page: Page) -> None:
-        """Take a page. `bills` has the account and the end of each of its bills."""
+    def add(self, month: int, bills: Sequence[EncodedBill], records: MonthRecords) -> None:
+        """Store bills as month records."""
+        named = [bill for bill in bills if bill.texts]
+        records.add_many(
+            RecordKind.BILL, month, [one.account for one in bills], [one.record for one in bills]
+        )
+        records.add_many(
+            RecordKind.BILL_TEXTS, month, [one.account for one in named], [one.texts for one in named]
+        )
+        for bill in bills:
+            self.note_end(bill.account, bill.end_ns)
+        new = np.array([(bill.account, bill.start_ns, bill.end_ns, month) for bill in bills], _SPAN)
+        for closing in self.closings.get(month, ()):
+            new = _uncovered(new, closing.end)
+        if len(new):
+            spans = np.frombuffer(self.spans, _SPAN)
+            near = _between(spans, int(new["account"].min()), int(new["account"].max()))
+            merged = _merged(np.concatenate((spans[near], new)))
+            self.spans = b"".join((spans[: near.start].data, merged.data, spans[near.stop :].data))
+
+    def note_end(self, account: int, end_ns: int) -> None:
+        """Note that month records have a bill or an adjusted line."""
+        self.ends[account] = max(self.ends.get(account, 0), end_ns)
+
+    def add_closing(self, end: ClosingEnd, append_ns: int) -> None:
+        """Take the end of a closing."""
+        self.closings[end.month] = [*self.closings.get(end.month, ()), Closing(end, append_ns)]
+        self.spans = _uncovered(np.frombuffer(self.spans, _SPAN), end).tobytes()
+
+    def share(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
+        """Return the bills of some accounts, which have some `ends`. `is_own` says of each account whether it is one of them."""
+        entries = {month: own[is_own(own["account"].copy())] for month, own in self.entries.items()}
+        everything = np.concatenate([_NO_ENTRIES, *entries.values()])
+        accounts, used = set(everything["account"].tolist()), set(everything["page"].tolist())
+        pages = [
+            with_texts_of(page, accounts.__contains__) if number in used else Page(b"", b"")
+            for number, page in enumerate(self.pages)
+        ]
+        spans = np.frombuffer(self.spans, _SPAN)
+        spans = spans[is_own(spans["account"].copy())]
+        return ClosedBills(pages, entries, dict(self.closings), spans.tobytes(), ends)
+
+    # ------------------------------------------------------------ which bills are closed
+
+    def months(self, records: MonthRecords) -> list[int]:
+        """Return the months with closed bills, ascending."""
+        return sorted({*self.entries, *self.closings, *records.months(RecordKind.BILL)})
+
+    def empty_since(self, account: int, bill: BillPeriod) -> int:
+        """Return when a bill that isn't stored was closed; 0: it is open."""
+        closings = self.closings.get(bill.month, ())
+        return next((one.closed_ns for one in closings if one.covers(account, bill)), 0)
+
+    def is_closed(self, account: int, bill: BillPeriod) -> bool:
+        """Return whether a bill is closed."""
+        return bool(self.empty_since(account, bill)) or self.is_listed(account, bill.month, bill.end_ns)
+
+    def is_listed(self, account: int, month: int, end_ns: int) -> bool:
+        """Return whether a span or an entry has a bill. Other bills are closed only if a closing covers them."""
+        if end_ns <= self.ends.get(account, 0) and any(
+            start < end_ns <= end for _, start, end, _ in self._spans_of(account)
+        ):
+            return True
+        return month in self.entries and end_ns in self.between(month, account, account)["end_ns"].tolist()
+
+    def _spans_of(self, account: int) -> list[tuple[int, int, int, int]]:
+        spans = np.frombuffer(self.spans, _SPAN)
+        found: list[tuple[int, int, int, int]] = spans[_between(spans, account, account)].tolist()
+        return found
+
+    def periods(self, account: int, months: AccountMonths) -> Iterator[BillPeriod]:
+        """Yield an account's closed bills, the latest first."""
+        named = {
+            *self.closings,
+            *(month for month in self.entries if len(self.between(month, account, account))),
+        }
+        for _, start_ns, end_ns, _ in self._spans_of(account):
+            first = max(month_number(start_ns - MARGIN_NS), FIRST_MONTH)
+            named.update(range(first, month_number(end_ns + MARGIN_NS) + 1))
+        for month in sorted(named, reverse=True):
+            for bill in reversed(bill_periods(months, month_spec(month), TIME_END_NS - 1)):
+                if self.is_closed(account, bill):
+                    yield bill
+
+    def stored_until(self, account: int) -> int:
+        """Return the end of an account's last stored bill, or of a later line that a month record adjusts; 0: it has none."""
+        in_pages = (self.between(month, account, account)["end_ns"].tolist() for month in self.entries)
+        return max([self.ends.get(account, 0), *(end_ns for ends in in_pages for end_ns in map(int, ends))])
+
+    # ------------------------------------------------------------ the pages of rules 12
+
+    def add_page(self, month: int, bills: Sequence[tuple[int, int]], page: Page) -> None:
+        """Keep a page in memory. `bills` has the account and the end of each of its bills."""
         new = np.array([(*bill, len(self.pages), place) for place, bill in enumerate(bills)], ENTRY)
         new, known = new[new["account"].argsort(kind="stable")], self.entries.get(month, _NO_ENTRIES)
         self.entries[month] = np.insert(
@@ -145,52 +171,13 @@ class ClosedBills(msgspec.Struct):
         )
         self.pages.append(page)
 
-    def between(self, month: int, first: int, last: int) -> Entries:
+    def between(self, month: int, first: int, last: int) -> Rows:
         """Return the entries of the accounts from one to another, both included."""
         entries = self.entries.get(month, _NO_ENTRIES)
-        # `searchsorted` would copy a column of the table.
-        key = entries["account"].item
-        low = bisect.bisect_left(range(len(entries)), first, key=key)
-        return entries[low : bisect.bisect_right(range(len(entries)), last, low, key=key)]
-
-    def empty_since(self, account: int, bill: BillPeriod) -> int:
-        """Return when a bill that isn't stored was closed; 0: it is open."""
-        closings = self.closings.get(bill.month, ())
-        return next((one.closed_ns for one in closings if one.covers(account, bill)), 0)
-
-    def is_stored(self, account: int, bill: BillPeriod) -> bool:
-        """Return whether a page has a bill."""
-        return bill.end_ns in self.between(bill.month, account, account)["end_ns"].tolist()
-
-    def is_closed(self, account: int, bill: BillPeriod) -> bool:
-        """Return whether a bill is closed."""
-        return bool(self.empty_since(account, bill)) or self.is_stored(account, bill)
-
-    def periods(self, account: int, months: AccountMonths) -> Iterator[BillPeriod]:
-        """Yield an account's closed bills, the latest first."""
-        for month in reversed(self.months):
-            if month in self.closings or len(self.between(month, account, account)):
-                for bill in reversed(bill_periods(months, month_spec(month), TIME_END_NS - 1)):
-                    if self.is_closed(account, bill):
-                        yield bill
-
-    def read(self, entries: Entries, sources: dict[int, LineSource]) -> dict[tuple[int, int], BillInfo]:
-        """Return bills by account and end, and add the sources of their lines to `sources`."""
-        found = {}
-        for number in np.unique(entries["page"]).tolist():
-            page = self.pages[number]
-            own, bills = _decode_page(zlib.decompress(page.data))
-            free, texts = {one.uid: one.free for one in own if any(one.free)}, _texts_of(page)
-            for source in own:
-                sources.setdefault(source.uid, source)
-            for account, end_ns, _, position in entries[entries["page"] == number].tolist():
-                bill = _decode_bill(bills[position])
-                usage = _with_texts(bill.usage, free, texts.get(account)) if free else bill.usage
-                found[account, end_ns] = msgspec.structs.replace(bill, usage=usage, closed_ns=page.closed_ns)
-        return found
+        return entries[_between(entries, first, last)]
 
     def erase(self, accounts: Collection[int]) -> None:
-        """Forget the values of free dimensions in the bills of some accounts."""
+        """Forget the values of free dimensions that pages have of some accounts."""
         numbers = {
             number
             for month in self.entries
@@ -198,35 +185,45 @@ class ClosedBills(msgspec.Struct):
             for number in self.between(month, account, account)["page"].tolist()
         }
         for number in numbers:
-            self.pages[number] = _with_texts_of(self.pages[number], lambda account: account not in accounts)
+            self.pages[number] = with_texts_of(self.pages[number], lambda account: account not in accounts)
 
-    def share(self, places: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]]) -> ClosedBills:
-        """Return the bills of some accounts. `places` says of each account whether it is one of them."""
-        entries = {month: own[places(own["account"].copy())] for month, own in self.entries.items()}
-        everything = np.concatenate([_NO_ENTRIES, *entries.values()])
-        accounts, used = set(everything["account"].tolist()), set(everything["page"].tolist())
-        pages = [
-            _with_texts_of(page, accounts.__contains__) if number in used else Page(b"", b"")
-            for number, page in enumerate(self.pages)
-        ]
-        return ClosedBills(pages, entries, dict(self.closings))
-
-
-def _with_texts_of(page: Page, keeps: Callable[[int], bool]) -> Page:
-    texts = {account: own for account, own in _texts_of(page).items() if keeps(account)}
-    return msgspec.structs.replace(page, texts=_packed(texts))
+    def shed(self, count: int, records: MonthRecords) -> None:
+        """Turn the last pages into month records."""
+        kept = max(len(self.pages) - count, 0)
+        for month, entries in list(self.entries.items()):
+            is_shed = entries["page"] >= kept
+            if is_shed.any():
+                shed, self.entries[month] = entries[is_shed], entries[~is_shed]
+                pages = {one: encoded_bills(self.pages[one]) for one in np.unique(shed["page"]).tolist()}
+                self.add(month, [pages[page][position] for *_, page, position in shed.tolist()], records)
+            if not len(self.entries[month]):
+                del self.entries[month]
+        del self.pages[kept:]
 
 
-def _with_texts(
-    lines: list[UsageLine], free: Mapping[int, list[bool]], texts: list[str] | None
-) -> list[UsageLine]:
-    def text_of(place: str) -> str:
-        return f"{ERASED_TEXT}.{place}" if texts is None else texts[int(place)]
+def _between(rows: Rows, first: int, last: int) -> slice:
+    """Return the rows of the accounts from one to another, both included. `searchsorted` would copy a column."""
+    key = rows["account"].item
+    low = bisect.bisect_left(range(len(rows)), first, key=key)
+    return slice(low, bisect.bisect_right(range(len(rows)), last, low, key=key))
 
-    def groups_of(line: UsageLine) -> list[Row]:
-        return with_values(line.groups or (), free[line.uid], text_of)
 
-    return [
-        msgspec.structs.replace(line, groups=groups_of(line)) if line.groups and line.uid in free else line
-        for line in lines
-    ]
+def _uncovered(spans: Rows, end: ClosingEnd) -> Rows:
+    """Return spans without those that a closing covers, whether or not a billing day has ended their bills."""
+    is_covered = (spans["month"] == end.month) & (spans["end_ns"] <= end.ended_ns) & end.has_calendar
+    is_covered &= ~np.isin(spans["account"], np.array(end.skipped, np.uint64))
+    found: Rows = spans[~is_covered]
+    return found
+
+
+def _merged(spans: Rows) -> Rows:
+    """Return spans in order, with one for each run of adjacent spans of an account."""
+    spans = spans[np.lexsort((spans["start_ns"], spans["account"]))]
+    follows = (spans["account"][1:] == spans["account"][:-1]) & (
+        spans["start_ns"][1:] == spans["end_ns"][:-1]
+    )
+    found: Rows = spans[np.concatenate(([True], ~follows))]
+    lasts = spans[np.concatenate((~follows, [True]))]
+    found["end_ns"] = lasts["end_ns"]
+    found["month"][found["month"] != lasts["month"]] = _SEVERAL_MONTHS
+    return found

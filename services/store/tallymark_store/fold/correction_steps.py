@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import BillsChange, CorrectionTerms, Settlement, TotalChange
-from tallymark_store.fold.closed_bills import Page
+from tallymark_store.fold.bill_pages import Page
 from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
 
 Ints = npt.NDArray[np.int64]
@@ -116,17 +116,26 @@ class LinesFinal(msgspec.Struct, frozen=True, tag="lines_final", forbid_unknown_
     lines: list[tuple[int, int, int]]  # an account, the uid of a metric, and the end of its last such line
 
 
+class ShedBills(msgspec.Struct, frozen=True, tag="shed_bills", forbid_unknown_fields=True):
+    """Some of the closed bills and settled adjustments that rules 12 have kept in memory become month records."""
+
+    pages: int  # at most
+    adjustments: int  # at most
+
+
 class _OfBills(msgspec.Struct, frozen=True, tag="bills", forbid_unknown_fields=True):
     """Holds a message, which is an array, among the maps of other records."""
 
     change: BillsChange
 
 
-CorrectionChange = Step | Settle | ClosedPage | LinesFinal | BillsChange | LevelsWatch | LevelsRestored
+CorrectionChange = (
+    Step | Settle | ClosedPage | LinesFinal | ShedBills | BillsChange | LevelsWatch | LevelsRestored
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(
-    Step | Settle | ClosedPage | LinesFinal | _OfBills | LevelsWatch | LevelsRestored
+    Step | Settle | ClosedPage | LinesFinal | ShedBills | _OfBills | LevelsWatch | LevelsRestored
 ).decode
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Container, Iterable, Iterator
+from functools import cached_property
 from typing import Any, Final
 
 import msgspec
@@ -15,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.messages import AdjustmentInfo, Amendment, CorrectionTerms, EventChoice
-from tallymark_store.fold.correction_steps import Ints, SealedValue, Settle, Step, unpacked
+from tallymark_store.fold.correction_steps import Ints, SealedValue, Step, unpacked
 from tallymark_store.fold.erased import ERASED_TEXT
 
 NO_OFFSETS: Final[Ints] = np.zeros(0, np.int64)
@@ -83,12 +84,12 @@ class Correction(msgspec.Struct, frozen=True):
         )
 
 
-class Corrections(msgspec.Struct):
+class Corrections(msgspec.Struct, dict=True):
     """The corrections of a fold. Arrays and corrections are replaced, and never changed: a thread may keep reading them."""
 
     by_name: dict[tuple[int, str], Correction] = {}  # by the metric's uid and the name; the oldest first
     out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending offsets
-    # By id, each with its metric's uid; the oldest first.
+    # By id, each with its metric's uid; the oldest first. `adjustments.Adjustments` adds and removes them.
     adjustments: dict[str, tuple[int, AdjustmentInfo]] = {}
     # By account, uid of a feature and start of a month: the overage and credits that were given back for events of forgotten windows.
     refunded: dict[tuple[int, int, int], int] = {}
@@ -96,30 +97,27 @@ class Corrections(msgspec.Struct):
     def __iter__(self) -> Iterator[Correction]:
         return iter(self.by_name.values())
 
+    @cached_property
+    def adjustment_ids(self) -> dict[int, list[str]]:
+        """By account the keys of `adjustments`, the oldest first."""
+        found: dict[int, list[str]] = {}
+        for name, (_, one) in self.adjustments.items():
+            found.setdefault(one.change.account_id, []).append(name)
+        return found
+
     def as_now(self) -> Corrections:
         """Return `by_name` and `out` as they are now, for a read that takes long."""
         return Corrections(dict(self.by_name), self.out)
 
-    def take_step(self, step: Step, partition: int, offset: int, append_ns: int) -> None:
+    def take_step(self, step: Step, append_ns: int) -> None:
         """Take in the record of a step."""
         key = step.uid, step.terms.name
         known = self.by_name.get(key) or Correction(step.uid, step.terms, append_ns)
         self.by_name[key] = known.after(step, append_ns)
         self.out = without(merged(self.out, unpacked(step.taken_out)), unpacked(step.put_back))
-        for number, (uid, change) in enumerate(step.adjustments):
-            made = AdjustmentInfo(f"{partition}-{offset}-{number}", change, key[1], step.is_revert, append_ns)
-            self.adjustments[made.id] = uid, made
         for account, feature, month, amount in step.refunds:
             if left := self.refunded.pop((account, feature, month), 0) + amount:
                 self.refunded[account, feature, month] = left
-
-    def take_settlement(self, settle: Settle, append_ns: int) -> None:
-        """Take in the record of a settlement."""
-        for name in settle.ids:
-            uid, known = self.adjustments.get(name, (0, None))
-            if known is not None and known.settlement is None:
-                settled = msgspec.structs.replace(known, settlement=settle.settlement, settled_ns=append_ns)
-                self.adjustments[name] = uid, settled
 
     def erase(self, accounts: Container[int]) -> None:
         """Take all texts out of the corrections that were made for some erased accounts. Their events stay out."""

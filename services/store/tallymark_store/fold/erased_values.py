@@ -49,7 +49,8 @@ def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) ->
             **fold.amounts_end
         }
     fold.corrections.erase(set(accounts))
-    fold.bills.erase(set(accounts), fold.corrections)
+    fold.adjustments.erase(accounts)
+    fold.bills.erase(set(accounts))
 
 
 def without_erased_values(

@@ -23,8 +23,9 @@ from tallymark_protocol.chunks.payload import (
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.messages import Mark
+from tallymark_protocol.messages import AdjustmentLine, Mark
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.adjustments import Adjustments
 from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
@@ -34,12 +35,12 @@ from tallymark_store.fold.correction_steps import CorrectionChange, Settle, Step
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
 from tallymark_store.fold.erased import NOBODY, Erased
-from tallymark_store.fold.late_events import load_slots, mark_batch, mark_switch
+from tallymark_store.fold.late_events import carries_over, load_slots, mark_batch, mark_switch
 from tallymark_store.fold.level_cells import keep_levels
 from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.reached_totals import ReachedTotals
-from tallymark_store.fold.rules import BILLS, FIRST, BeginHistory, Change, LogRules
+from tallymark_store.fold.rules import BILLS, FIRST, MONTH_RECORDS, BeginHistory, Change, LogRules
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
 from tallymark_store.fold.unit_files import SpilledFiles
@@ -131,6 +132,12 @@ class Fold:
         )
 
     @property
+    def adjustments(self) -> Adjustments:
+        """The adjustments, in memory and in month records."""
+        has_records = self._rules.version >= MONTH_RECORDS
+        return Adjustments(self.corrections, self.bills, self.month_records, has_records=has_records)
+
+    @property
     def changes_from_ns(self) -> int:
         """The time of the earliest change of any amount over time; TIME_END_NS: there is none."""
         return int(self.state.counters[Counters.CHANGES_FROM])
@@ -181,19 +188,32 @@ class Fold:
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
         if isinstance(change, Settle):
-            self.corrections.take_settlement(change, append_ns)
+            self.adjustments.settle(dict.fromkeys(change.ids), change.settlement, append_ns)
         elif isinstance(change, Step):
             self._replace(unpacked(change.cells, Cell.WORDS), unpacked(change.members, CountedMember.WORDS))
-            self.corrections.take_step(change, self.partition, offset, append_ns)
-            self.bills.take_step(change, offset)
+            self.corrections.take_step(change, append_ns)
+            made = [
+                AdjustmentLine("", one, change.terms.name, change.is_revert, 0, uid=uid)
+                for uid, one in change.adjustments
+            ]
+            self.adjustments.add(made, (self.partition, offset), append_ns)
+            self.bills.take_step(change, offset, self._changed_until(change))
             if change.times and not {change.uid, *change.uids}.isdisjoint(self.bills.levels.metrics):
                 self.bills.levels.mark(change.accounts, change.times[0], offset)
         elif isinstance(change, LevelsWatch | LevelsRestored):
             self.bills.levels.take(change)
             self._with_levels = self.bills.levels.slots(self.schemas)
         else:
-            self.bills.take(change, self.corrections, (self.partition, offset), append_ns)
+            self.bills.take(change, self.adjustments, self.month_records, (self.partition, offset), append_ns)
         self.applied = offset + 1
+
+    def _changed_until(self, step: Step) -> int:
+        """Return an instant after which no line starts that a step of a correction changes."""
+        slots = [self.schemas.slot_of_uid(uid) for uid in (step.uid, *step.uids)]
+        is_carried = any(slot < 0 or carries_over(self.schemas.record(slot).schema) for slot in slots)
+        if step.times is None or is_carried or self._rules.version < MONTH_RECORDS:
+            return TIME_END_NS
+        return step.times[1]
 
     def _replace(self, cells: Ints, members: Ints) -> None:
         """Put recounted cells and entries of sets in place of the fold's own."""
@@ -276,14 +296,16 @@ class Fold:
                 self.state.bring_back(self.dimensions.combo_count)
                 self._make_room(n, per_event, widest, sets, property_bytes)
         if self._concerns_bills(metric_slots):
-            mark_batch(
-                self.bills.marks, self.schemas, self._loads, (data, columns, verdicts), base_offset, append_ns
-            )
+            self._mark_batch((data, columns, verdicts), base_offset, append_ns)
         if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
             self.bills.levels.mark_batch(
                 self._with_levels, self.schemas, (data, columns), base_offset, append_ns
             )
         self.applied = base_offset + n
+
+    def _mark_batch(self, batch: tuple[Bytes, Ints, Bytes | None], offset: int, append_ns: int) -> None:
+        has_ends = self._rules.version >= MONTH_RECORDS
+        mark_batch(self.bills.marks, self.schemas, self._loads, batch, offset, append_ns, has_ends=has_ends)
 
     def _concerns_bills(self, slots: Ints) -> bool:
         """Return whether the events since the last call may reach into closed bills, or be of a load."""
@@ -356,14 +378,7 @@ class Fold:
             for place, own in zip(places.tolist(), columns, strict=True):
                 marks = data[place[Batch.VERDICTS] : place[Batch.VERDICTS_END]]
                 batch = data, own, marks if len(marks) else None
-                mark_batch(
-                    self.bills.marks,
-                    known,
-                    self._loads,
-                    batch,
-                    place[Batch.BASE_OFFSET],
-                    place[Batch.APPEND_NS],
-                )
+                self._mark_batch(batch, place[Batch.BASE_OFFSET], place[Batch.APPEND_NS])
         if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
             for place, own in zip(places.tolist(), columns, strict=True):
                 self.bills.levels.mark_batch(

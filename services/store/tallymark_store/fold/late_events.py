@@ -12,6 +12,7 @@ from tallymark_protocol.chunks.single_events import account_numbers, metric_numb
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import Mark
+from tallymark_protocol.model import MetricSchema, PeriodType
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.bill_marks import Marks
 from tallymark_store.fold.schemas import SchemaTable
@@ -26,6 +27,11 @@ def load_slots(schemas: SchemaTable) -> frozenset[int]:
     return frozenset(parts - set(schemas.voids_slots))
 
 
+def carries_over(schema: MetricSchema) -> bool:
+    """Return whether an event of a metric may change the lines of later months. A recount marks what features carry over."""
+    return schema.aggregation.is_over_time or schema.period_type in {PeriodType.YEAR, PeriodType.LIFETIME}
+
+
 def mark_batch(
     marks: Marks,
     schemas: SchemaTable,
@@ -33,8 +39,10 @@ def mark_batch(
     batch: tuple[Bytes, Ints, Bytes | None],
     offset: int,
     append_ns: int,
+    *,
+    has_ends: bool,
 ) -> None:
-    """Take notice of a batch: its payload, its columns, and its verdicts."""
+    """Take notice of a batch: its payload, its columns, and its verdicts. `has_ends`: the log's rules know `Marks.ends`."""
     data, columns, verdicts = batch
     slots, metrics, times = (
         schemas.metrics_of(data, columns)[0].tolist(),
@@ -53,9 +61,16 @@ def mark_batch(
     if not len(late):
         return
     late = late[times[late].argsort(kind="stable")]
-    accounts, firsts = np.unique(account_numbers(data, columns)[late], return_index=True)
-    for account, time_ns in zip(accounts.tolist(), times[late[firsts]].tolist(), strict=True):
-        marks.mark(account, Mark(time_ns, time_ns), offset, is_effect=True)
+    accounts, firsts, places = np.unique(
+        account_numbers(data, columns)[late], return_index=True, return_inverse=True
+    )
+    is_bounded = [has_ends and slot >= 0 and not carries_over(schemas.record(slot).schema) for slot in slots]
+    ends = np.zeros(len(accounts), np.int64)
+    np.maximum.at(ends, places, np.where(np.array(is_bounded)[metrics[late]], times[late], TIME_END_NS))
+    for account, time_ns, until_ns in zip(
+        accounts.tolist(), times[late[firsts]].tolist(), ends.tolist(), strict=True
+    ):
+        marks.mark(account, Mark(time_ns, time_ns), offset, is_effect=True, until_ns=until_ns)
 
 
 def mark_switch(

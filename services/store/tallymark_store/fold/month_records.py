@@ -33,10 +33,13 @@ class RecordKind(enum.IntEnum):
 
     BILL = 0
     BILL_TEXTS = 1
+    ADJUSTMENT = 2  # a settled one
+    ADJUSTMENT_TEXTS = 3
+    FROZEN_PLANS = 4
 
 
 # These records hold customers' texts. They lie in separate files, so that an erasure rewrites no quantity.
-TEXT_KINDS: Final = frozenset({RecordKind.BILL_TEXTS})
+TEXT_KINDS: Final = frozenset({RecordKind.BILL_TEXTS, RecordKind.ADJUSTMENT_TEXTS})
 
 
 class FileGroup(NamedTuple):

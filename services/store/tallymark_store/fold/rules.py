@@ -69,6 +69,7 @@ EXACT_CAPS: Final = 13  # the first version by which caps of different shapes ne
 TERMS: Final = 13  # the first version by which an allowance belongs to a paid term
 LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all changes of an amount
 AGES: Final = 13  # the first version whose replicas all take snapshots with files for each month
+MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 

@@ -8,6 +8,7 @@ from tallymark_protocol.messages import Mark
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.bill_marks import Marks
+from tallymark_store.fold.frozen_plan_lines import freeze
 from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.records import (
     AccountRecount,
@@ -44,7 +45,7 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
 
 def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) -> None:
     for account, end_ns, lines in map(astuple, change.frozen):
-        fold.bills.plans.frozen.setdefault(account, {}).setdefault(end_ns, lines)
+        freeze(fold.month_records, account, end_ns, lines)
     for one in change.changes:
         if one.from_ns < fold.bills.marks.until_ns:
             fold.bills.marks.mark(one.account, Mark(max(one.from_ns, 0), TIME_END_NS), offset)
@@ -52,8 +53,9 @@ def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) ->
 
 def _mark_new_grants(marks: Marks, recount: AccountRecount, offset: int) -> None:
     """Mark an account whose backdated grant may cover what a plan had covered. That changes no month."""
-    known = marks.accounts.get(recount.account)
-    seen = 0 if known is None else known.seen
+    seen = marks.seen_of(recount.account)
     starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
+    # Usage that has moved within a month may change what the month carries over.
+    starts += [row.start_ns for row in recount.rows if row.end_ns <= marks.until_ns]
     if starts and min(starts) < marks.until_ns:
         marks.mark(recount.account, Mark(max(min(starts), 0), TIME_END_NS), offset, is_effect=True)

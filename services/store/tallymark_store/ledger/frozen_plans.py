@@ -10,8 +10,9 @@ from tallymark_store.ledger.state import Ledger
 
 
 def plans_to_freeze(fold: Fold, ledger: Ledger, record: SubscriptionChanges) -> list[FrozenPlans]:
-    """Return the plan lines of the closed bills that a record will reach, where the fold doesn't keep them yet.
+    """Return the plan lines of the closed bills that a record will reach.
 
+    Only a file says whether a bill stores its lines or has frozen ones, so all bills get them, and a read takes the oldest.
     The ledger must lack the record, and the fold must have all closings.
     """
     closed, since, found = fold.bills.closed, dict[int, int](), []
@@ -22,10 +23,6 @@ def plans_to_freeze(fold: Fold, ledger: Ledger, record: SubscriptionChanges) -> 
         for bill in closed.periods(account, fold.billings.months_of(account)):
             if bill.end_ns <= from_ns:
                 break
-            if bill.end_ns in fold.bills.plans.frozen.get(account, ()):
-                continue
-            stored = closed.read(closed.between(bill.month, account, account), {}).get((account, bill.end_ns))
-            if stored is None or not stored.keeps_plans:
-                lines = plan_lines(ledger, account, Period(bill.start_ns, bill.end_ns))
-                found.append(FrozenPlans(account, bill.end_ns, lines))
+            lines = plan_lines(ledger, account, Period(bill.start_ns, bill.end_ns))
+            found.append(FrozenPlans(account, bill.end_ns, lines))
     return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator
 from typing import Final
 
@@ -31,9 +32,10 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.cluster.lease import LeaseKeeper
-from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
 from tallymark_store.calls.bills.pages import BillsPage
+from tallymark_store.calls.bills.shedding import BillShedding
+from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls, refuse_damaged
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
@@ -41,14 +43,14 @@ from tallymark_store.corrections.awaited_lines import final_lines
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.bills import without_free_values
-from tallymark_store.fold.closed_bills import page_of
+from tallymark_store.fold.adjustments import without_free_values
+from tallymark_store.fold.bill_pages import page_of
 from tallymark_store.fold.correction_steps import ClosedPage
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
-_PAGE_BILLS: Final = 200  # of a page of closed bills, which is unpacked to read one of them
+_PAGE_BILLS: Final = 200  # of a page of closed bills, which the fold takes in at once
 _PAGE_GROUPS: Final = 10_000  # after which such a page takes no further bill
 _MARKS_MAX: Final = 2_000  # of an answer
 
@@ -83,7 +85,7 @@ class BillCalls:
         self._recounts = recounts
         self._corrections = corrections
         self._levels = levels
-        self._adjustments: dict[int, AccountAdjustments] = {}  # by partition
+        self._shedding = BillShedding(store, corrections)
 
     async def answer(self, asked: StoreBills) -> Message:
         """Answer a call.
@@ -123,6 +125,7 @@ class BillCalls:
             raise UnavailableError(
                 f"partition {number} is not led by this store any more", code=ErrorCode.NOT_LEADER
             )
+        self._shedding.start(partition)
         return found
 
     async def _follow_definitions(self, partition: Partition) -> None:
@@ -167,10 +170,7 @@ class BillCalls:
             self._reads.now_ns(partition),
             store.control_records.sealing_ns(partition),
         )
-        adjustments = self._adjustments.get(partition.partition)
-        if adjustments is None or adjustments.fold is not fold:
-            adjustments = self._adjustments[partition.partition] = AccountAdjustments(fold)
-        found = await BillsPage(partition, self._reads, read, subjects[0], layouts, adjustments).run(as_of)
+        found = await BillsPage(partition, self._reads, read, subjects[0], layouts).run(as_of)
         store.folding.check_kept(partition)
         if partition.fold is not fold or fold.schemas.changes != schemas:
             raise UnavailableError("a metric or a load changed while the bills were being read: try again")
@@ -182,16 +182,13 @@ class BillCalls:
 
     async def _marks(self, partition: Partition, call: MarksGet) -> MarksResult:
         await self._catch_up(partition, call.accounts)
-        bills = partition.fold.bills
-        marks, months = bills.marks, bills.closed.months
-        if call.accounts is not None:
-            due = {account: mark for account in call.accounts if (mark := marks.due(account)) is not None}
-            return MarksResult(due, None, months, partition.applied)
-        accounts = sorted(
-            account for account, one in marks.accounts.items() if one.is_due and account > call.after
-        )
-        due = {account: mark for account in accounts[:_MARKS_MAX] if (mark := marks.due(account)) is not None}
-        return MarksResult(due, marks.of_all.mark if marks.of_all.is_due else None, months, partition.applied)
+        fold, accounts, of_all = partition.fold, call.accounts, None
+        marks, months = fold.bills.marks, fold.bills.closed.months(fold.month_records)
+        if accounts is None:
+            accounts = heapq.nsmallest(_MARKS_MAX, (one for one in marks.due_accounts if one > call.after))
+            of_all = marks.of_all.mark if marks.of_all.is_due else None
+        due = {account: mark for account in accounts if (mark := marks.due(account)) is not None}
+        return MarksResult(due, of_all, months, partition.applied, marks.ends_of(due))
 
     def _open_since(self, partition: Partition, account: int) -> OpenSinceResult:
         months, sealing_ns = (
@@ -252,25 +249,18 @@ class BillCalls:
         fold, judged = partition.fold, partition.judged
         rows = judged.ledger.billings.rows
         refused = set(rows["account"][rows["offset"] >= call.as_of].tolist())
-        if call.bills and call.month in fold.bills.closed.months:
-            accounts = [bill.account_id for bill in call.bills]
-            stored = set(
-                fold.bills.closed.between(call.month, min(accounts), max(accounts))[
-                    ["account", "end_ns"]
-                ].tolist()
-            )
-            is_ended = call.month in fold.bills.closed.closings
-            refused |= {
-                bill.account_id
-                for bill in call.bills
-                if (bill.account_id, bill.end_ns) in stored
-                or (
-                    is_ended
-                    and fold.bills.closed.empty_since(
-                        bill.account_id, bill_at(fold.billings.months_of(bill.account_id), bill.end_ns - 1)
-                    )
+        closed = fold.bills.closed
+        refused |= {
+            bill.account_id
+            for bill in call.bills
+            if closed.is_listed(bill.account_id, call.month, bill.end_ns)
+            or (
+                call.month in closed.closings
+                and closed.empty_since(
+                    bill.account_id, bill_at(fold.billings.months_of(bill.account_id), bill.end_ns - 1)
                 )
-            }
+            )
+        }
         for bills in _pages([bill for bill in call.bills if bill.account_id not in refused]):
             own = {(bill.account_id, bill.end_ns) for bill in bills}
             page = ClosedPage(

@@ -31,6 +31,7 @@ from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that a question for all accounts may span
+_MONTH_NS_MAX: Final = 35 * DAY_NS
 _FORGOTTEN_NS: Final = 100 * DAY_NS  # what a billing was so long before a period makes no difference there
 
 
@@ -192,6 +193,8 @@ class Layouts:
         sealing_ns: the time by which periods are sealed.
 
     Attributes:
+        ends: the range in which the bills of all accounts end, but for the difference of their zones.
+        month: that names all bills, if the period is a month.
         common: the layouts of accounts without a billing day.
         is_long: whether the period has more months than a question for all accounts may.
     """
@@ -219,7 +222,11 @@ class Layouts:
                 self._spec = month_spec(month)
             else:
                 self._line = subject
-        self._floor_ns = resolve(self._spec, now_ns, PeriodType.CALENDAR, 1, UTC).start_ns - _FORGOTTEN_NS
+        self.ends = resolve(self._spec, now_ns, PeriodType.CALENDAR, 1, UTC)
+        self._floor_ns = self.ends.start_ns - _FORGOTTEN_NS
+        if self._spec.kind in OWN_KINDS:
+            self.ends = Period(now_ns - _MONTH_NS_MAX, now_ns + _MONTH_NS_MAX)
+        self.month = None if self._line is not None else named_month(self._spec, now_ns)
         self._known: dict[object, list[Layout]] = {}
         self.is_long = len(NO_BILLINGS.named(self._spec, now_ns, UTC)) > _MONTHS_MAX
         if self.is_long and self._line is None and read.accounts is None:

@@ -1,21 +1,18 @@
 """Reads the bills of given accounts, or of a partition's next page of accounts.
 
-Closed bills come from their stored pages; other bills are computed from the current state.
+Closed bills come from their month records; other bills are computed from the current state.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 
 from tallymark_core.library import core
 from tallymark_framing.turns import Turns
-from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
@@ -33,7 +30,7 @@ from tallymark_protocol.messages import (
     View,
 )
 from tallymark_protocol.metric_kinds import PLANS_UID
-from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.totals.bill_lines import (
     has_usage,
@@ -44,10 +41,12 @@ from tallymark_protocol.totals.bill_lines import (
     regrouped,
     spans_periods,
 )
-from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
+from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_lines
+from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed
 from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.fold.frozen_plan_lines import frozen_lines
 from tallymark_store.fold.parts import counting
 from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.notes import SealedMonth
@@ -58,7 +57,6 @@ from tallymark_store.partition.partition import Partition
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
 _BILLS_A_TURN: Final = 3  # of one account
 _PAGE_S: Final = 1.0  # after which a page takes no further account
-_JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself
 _ZERO: Final = int128.ZERO
 
 
@@ -71,7 +69,6 @@ class BillsPage:
         read: the call.
         subjects: the wanted ones.
         layouts: of the call.
-        adjustments: of the partition.
     """
 
     def __init__(
@@ -81,7 +78,6 @@ class BillsPage:
         read: BillsRead,
         subjects: Sequence[Subject],
         layouts: Layouts,
-        adjustments: AccountAdjustments,
     ) -> None:
         self._partition = partition
         self._fold = partition.fold
@@ -89,12 +85,12 @@ class BillsPage:
         self._read = read
         self._subjects = subjects
         self._layouts = layouts
-        self._adjustments = adjustments
         self._usage = UsageLines(reads, partition, read, subjects)
+        self._offload = reads.offload
         self._joined = frozenset(read.joined)
         self._sources = {subject.source.uid: subject.source for subject in subjects}
-        self._stored_sources: dict[int, LineSource] = {}
-        self._stored: dict[int, dict[tuple[int, int], BillInfo]] = {}  # by month
+        self._stored = StoredBillReader(partition, reads.offload, read.view, layouts.ends)
+        self._stored_sources = self._stored.sources
         self._accounts: list[int] = []
         self._rows = 0
         self._turns = Turns()
@@ -116,6 +112,7 @@ class BillsPage:
         if fold.billings.count and len(self._accounts) > 1 and not self._layouts.is_long:
             count = await self._usage.prepare(self._accounts, self._usage_slots)
             self._accounts, has_more = self._accounts[:count], has_more or count < len(self._accounts)
+        self._stored.accounts = self._accounts
         bills: list[BillInfo] = []
         adjustments: list[AdjustmentLine] = []
         unanswered, done, until_s = [], 0, loop.time() + _PAGE_S
@@ -139,9 +136,7 @@ class BillsPage:
             unanswered,
             accounts[-1] if has_more else None,
             as_of,
-            [account for account in accounts if marks.due(account)]
-            if marks.accounts or marks.of_all.is_due
-            else [],
+            [account for account in accounts if marks.due(account)] if marks.is_any_due() else [],
             all(layout.has_ended for layout in self._layouts.common),
             {
                 one.source.uid: counting(fold.schemas.record(one.number).parts)
@@ -151,7 +146,9 @@ class BillsPage:
             [account for account in accounts if fold.erased.offset_of(account) >= 0]
             if fold.erased.end
             else [],
-            read.after < 0 and marks.is_any_due() and any(map(self._needs_lines, self._layouts.common)),
+            read.after < 0
+            and marks.is_any_due()
+            and any(needs_lines(fold, read.view, one) for one in self._layouts.common),
             self._partition.judged.rules.terms_ns,
         )
 
@@ -173,55 +170,9 @@ class BillsPage:
     def _keys(self, source: LineSource) -> list[str]:
         return keys_for(source, None if self._read.view else self._read.asked.group_by)
 
-    # ------------------------------------------------------------ which accounts
-
     async def _next_accounts(self) -> tuple[list[int], bool]:
-        """Return the next accounts that may have a line or an adjustment, and whether further ones may follow."""
-        read, fold, common = self._read, self._fold, self._layouts.common
-        joined = sorted(account for account in read.joined if account > read.after)
-        last = joined[_JOINED_MAX - 1] if len(joined) > _JOINED_MAX else limits.ACCOUNT_ID_MAX
-        found: list[Iterable[int]] = [
-            joined,
-            self._first_of(fold.billings.rows["account"]),
-            self._first_of(self._adjustments.accounts),
-        ]
-        for layout in common:
-            if layout.bill.month in self._closed.entries:
-                entries = self._closed.between(layout.bill.month, read.after + 1, limits.ACCOUNT_ID_MAX)
-                found.append(self._first_of(entries["account"][: 4 * read.asked.limit + 8]))
-            if self._needs_lines(layout):
-                found += [self._first_of(self._users_of(slot)) for slot in layout.features]
-                for slot in layout.usage:
-                    accounts, has_more = await self._usage.list_accounts(slot)
-                    found.append(accounts)
-                    last = min(last, accounts[-1]) if has_more else last
-        accounts = sorted({account for some in found for account in some if account <= last})
-        return accounts[: read.asked.limit], last < limits.ACCOUNT_ID_MAX or len(accounts) > read.asked.limit
-
-    def _first_of(self, accounts: npt.NDArray[np.uint64]) -> list[int]:
-        """Return the first of some accounts that the page may have, and one more."""
-        if self._read.after >= 0:
-            accounts = accounts[accounts > np.uint64(self._read.after)]
-        found: list[int] = np.unique(accounts)[: self._read.asked.limit + 1].tolist()
-        return found
-
-    def _needs_lines(self, layout: Layout) -> bool:
-        """Return whether the read needs the present lines of some accounts without a billing day."""
-        closings = self._closed.closings.get(layout.bill.month, ())
-        is_closed = any(one.end.has_calendar and not one.end.skipped for one in closings)
-        if self._read.view is View.REVIEW:
-            return True
-        return not is_closed and (layout.has_ended or self._read.view is not View.CLOSING)
-
-    def _users_of(self, slot: Slot) -> npt.NDArray[np.uint64]:
-        if slot.subject.number < 0:
-            return np.zeros(0, np.uint64)
-        months = self._partition.judged.ledger.tables.months
-        is_near = np.abs(months["start_ns"] - slot.start_ns) < MARGIN_NS
-        found: npt.NDArray[np.uint64] = months["account"][
-            is_near & (months["feature"] == slot.subject.number)
-        ]
-        return found
+        accounts = PageAccounts(self._partition, self._offload, self._read, self._layouts, self._usage)
+        return await accounts.run(self._subjects, has_plans=self._has_plans)
 
     # ------------------------------------------------------------ one account
 
@@ -231,7 +182,8 @@ class BillsPage:
         fold, read = self._fold, self._read
         months = fold.billings.months_of(account) if fold.billings.count else NO_BILLINGS
         layouts = self._layouts.of(months)
-        own = self._adjustments_of(account, months, layouts) if fold.corrections.adjustments else []
+        await self._stored.load(account, [layout.bill for layout in layouts])
+        own = self._adjustments_of(account, months, layouts)
         is_kept = bool(own) or read.accounts is not None
         found = []
         for outline in layouts:
@@ -286,7 +238,8 @@ class BillsPage:
         elif bill.keeps_plans:
             shown = bill.plans
         else:
-            shown = self._fold.bills.plans.frozen.get(account, {}).get(bill.end_ns, plans)
+            frozen = frozen_lines(self._fold.month_records, account, bill.end_ns)
+            shown = plans if frozen is None else frozen
         if present is not None:
             is_same = bill.state != "closed" and present.features == bill.features
             present = Lines(
@@ -326,13 +279,13 @@ class BillsPage:
     def _counts(self, bill: BillInfo, layout: Layout) -> bool:
         """Return whether a closing tells of a bill that it leaves alone."""
         return bill.state == "running" or (
-            bill.state == "closed" and self._closed.is_stored(bill.account_id, layout.bill)
+            bill.state == "closed" and self._stored.bill(bill.account_id, layout.bill) is not None
         )
 
     def _adjustments_of(
         self, account: int, months: AccountMonths, layouts: list[Layout]
     ) -> list[AdjustmentLine]:
-        found = self._adjustments.of(self._partition, account, months)
+        found = self._stored.adjustments(account, months, [layout.bill for layout in layouts])
         if not found or self._read.view >= View.REVIEW:
             return found
         bills = {(account, layout.bill.end_ns) for layout in layouts if layout.has_adjustments}
@@ -402,19 +355,9 @@ class BillsPage:
 
     def _closed_bill(self, account: int, layout: Layout, name: str) -> BillInfo | None:
         period, closed, read = layout.bill, self._closed, self._read
-        stored = None
-        if period.month in closed.entries:
-            if period.month not in self._stored:
-                entries = closed.between(period.month, self._accounts[0], self._accounts[-1])
-                if read.accounts is not None:
-                    entries = entries[np.isin(entries["account"], np.array(self._accounts, np.uint64))]
-                self._stored[period.month] = closed.read(entries, self._stored_sources)
-            stored = self._stored[period.month].get((account, period.end_ns))
+        stored = self._stored.bill(account, period)
         if stored is None:
             closed_ns = closed.empty_since(account, period) if period.month in closed.closings else 0
-            if closed_ns and closed.is_stored(account, period):  # since this read has begun
-                self._stored.pop(period.month, None)
-                return self._closed_bill(account, layout, name)
             return (
                 BillInfo(
                     account, period.month, period.start_ns, period.end_ns, "closed", [], [], name, closed_ns

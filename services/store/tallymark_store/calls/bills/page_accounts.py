@@ -1,0 +1,193 @@
+"""Finds the next accounts of a partition that may have a plan, usage, a level or an adjustment in the bills of a period."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_framing.turns import Turns
+from tallymark_protocol import limits
+from tallymark_protocol.messages import BillsRead, View
+from tallymark_protocol.periods.account_months import MARGIN_NS
+from tallymark_protocol.periods.bill_periods import month_bounds, month_number
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.calls.bills.layouts import Layout, Layouts, Subject
+from tallymark_store.calls.bills.stored_bills import months_within, reach_of
+from tallymark_store.calls.bills.usage_lines import UsageLines
+from tallymark_store.corrections.month_accounts import recorded_accounts
+from tallymark_store.engine.ports import Offload
+from tallymark_store.fold import Fold
+from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.ledger.rules.phases import phases_from
+from tallymark_store.partition.partition import Partition
+
+_JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself
+_EXAMINED_MAX: Final = 20_000  # subscribers that a page looks at for a plan
+_EXAMINED_A_STEP: Final = 500
+
+
+def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
+    """Return whether a read needs the present lines of some accounts without a billing day."""
+    closings = fold.bills.closed.closings.get(layout.bill.month, ())
+    is_closed = any(one.end.has_calendar and not one.end.skipped for one in closings)
+    return view is View.REVIEW or (not is_closed and (layout.has_ended or view is not View.CLOSING))
+
+
+class PageAccounts:
+    """Finds the accounts of one page. Call `run` once.
+
+    Each source of accounts gives its first ones above the cursor, and says from where on it may have left some out.
+
+    Args:
+        partition: that is read.
+        offload: reads files.
+        read: the call.
+        layouts: of the call.
+        usage: of the call. It keeps the lines that it lists.
+    """
+
+    def __init__(
+        self, partition: Partition, offload: Offload, read: BillsRead, layouts: Layouts, usage: UsageLines
+    ) -> None:
+        self._partition = partition
+        self._fold = partition.fold
+        self._offload = offload
+        self._read = read
+        self._layouts = layouts
+        self._usage = usage
+        self._found: set[int] = set()
+        self._last = limits.ACCOUNT_ID_MAX  # up to which `_found` lacks no account
+
+    async def run(self, subjects: Sequence[Subject], *, has_plans: bool) -> tuple[list[int], bool]:
+        """Return the accounts, ascending, and whether further ones may follow. `has_plans`: the bills have plan lines."""
+        read, fold, layouts = self._read, self._fold, self._layouts
+        joined = sorted(account for account in read.joined if account > read.after)
+        self._add(joined[:_JOINED_MAX], has_more=len(joined) > _JOINED_MAX)
+        self._add_first_of(np.fromiter(fold.adjustments.by_account, np.uint64))
+        # Own months come first: the lines of calendar months can use the accounts of their wider range.
+        if layouts.is_long:
+            self._add_first_of(fold.billings.accounts)
+        elif fold.billings.count:
+            await self._add_own_months(subjects, has_plans=has_plans)
+        for layout in layouts.common:
+            if needs_lines(fold, read.view, layout):
+                for slot in layout.features:
+                    near = Period(slot.start_ns - MARGIN_NS, slot.start_ns + MARGIN_NS)
+                    self._add_first_of(await self._users_of(slot.subject.number, near))
+                for slot in layout.usage:
+                    accounts, has_more = await self._usage.list_accounts(slot)
+                    self._add(accounts, has_more=has_more)
+        await self._add_stored(has_plans=has_plans)
+        accounts = sorted(account for account in self._found if account <= self._last)
+        has_more = self._last < limits.ACCOUNT_ID_MAX or len(accounts) > read.asked.limit
+        return accounts[: read.asked.limit], has_more
+
+    def _add(self, accounts: list[int], *, has_more: bool) -> None:
+        self._found.update(accounts)
+        if has_more:
+            self._last = min(self._last, accounts[-1])
+
+    def _add_first_of(self, accounts: npt.NDArray[np.uint64]) -> None:
+        if self._read.after >= 0:
+            accounts = accounts[accounts > np.uint64(self._read.after)]
+        self._add_first(np.unique(accounts[accounts <= np.uint64(self._last)])[: self._count].tolist())
+
+    @property
+    def _count(self) -> int:
+        """How many accounts a source has to give: one more than the page may have."""
+        return self._read.asked.limit + 1
+
+    def _add_first(self, accounts: list[int]) -> None:
+        self._add(accounts, has_more=len(accounts) >= self._count)
+
+    async def _users_of(self, place: int, starts: Period) -> npt.NDArray[np.uint64]:
+        """Return the accounts with a month of a feature that starts within a range."""
+        if place < 0:
+            return np.zeros(0, np.uint64)
+        months = self._partition.judged.ledger.tables.months
+        is_near = (months["start_ns"] > starts.start_ns) & (months["start_ns"] < starts.end_ns)
+        found: npt.NDArray[np.uint64] = months["account"][is_near & (months["feature"] == place)]
+        return found
+
+    # ------------------------------------------------------------ closed bills
+
+    async def _add_stored(self, *, has_plans: bool) -> None:
+        """Add the accounts with stored bills or frozen plan lines, and for a review those with settled adjustments."""
+        closed, records, read = self._fold.bills.closed, self._fold.month_records, self._read
+        months, ends = self._bill_months(), self._layouts.ends
+        for month in months:
+            if month in closed.entries:
+                entries = closed.between(month, read.after + 1, limits.ACCOUNT_ID_MAX)
+                self._add_first_of(entries["account"])
+        kinds = {RecordKind.BILL: sorted(set(months).intersection(records.months(RecordKind.BILL)))}
+        if has_plans:
+            kinds[RecordKind.FROZEN_PLANS] = months_within(records.months(RecordKind.FROZEN_PLANS), ends)
+        if read.view is View.REVIEW:
+            kinds[RecordKind.ADJUSTMENT] = months_within(
+                records.months(RecordKind.ADJUSTMENT), reach_of(ends)
+            )
+        for kind, month in ((kind, month) for kind, own in kinds.items() for month in own):
+            self._add_first(
+                await recorded_accounts(
+                    records, self._offload, kind, month, after=read.after, count=self._count
+                )
+            )
+
+    def _bill_months(self) -> Sequence[int]:
+        """Return the months that may name a bill of the read."""
+        ends = self._layouts.ends
+        if self._layouts.month is not None:
+            return [self._layouts.month]
+        return range(month_number(ends.start_ns - MARGIN_NS), month_number(ends.end_ns + MARGIN_NS) + 1)
+
+    # ------------------------------------------------------------ accounts with a billing day
+
+    async def _add_own_months(self, subjects: Sequence[Subject], *, has_plans: bool) -> None:
+        reach = reach_of(self._layouts.ends)
+        if self._read.view is View.REVIEW or not all(map(self._is_all_closed, self._bill_months())):
+            accounts, has_more = await self._usage.active_accounts(reach.start_ns, reach.end_ns)
+            self._add(accounts, has_more=has_more)
+            for subject in subjects:
+                if subject.source.is_feature:
+                    starts = Period(reach.start_ns - 1, reach.end_ns)
+                    self._add_first_of(await self._users_of(subject.number, starts))
+        if has_plans:
+            await self._add_subscribers(reach)
+
+    def _is_all_closed(self, month: int) -> bool:
+        closings = self._fold.bills.closed.closings.get(month, ())
+        return any(
+            one.end.has_calendar
+            and not one.end.skipped
+            and one.end.ended_ns >= month_bounds(month).end_ns + MARGIN_NS
+            for one in closings
+        )
+
+    async def _add_subscribers(self, period: Period) -> None:
+        """Add the accounts with a billing day that have a plan within a period."""
+        accounts, subscriptions = self._fold.billings.accounts, self._partition.judged.ledger.subscriptions
+        first = accounts.searchsorted(np.uint64(self._read.after), "right") if self._read.after >= 0 else 0
+        accounts = accounts[first : accounts.searchsorted(np.uint64(self._last), "right")]
+        turns, count = Turns(), 0
+        for start in range(0, len(accounts), _EXAMINED_A_STEP):
+            some = accounts[start : start + _EXAMINED_A_STEP].tolist()
+            found = [
+                account
+                for account in some
+                if account in self._found
+                or any(
+                    phase.plan and phase.start_ns < period.end_ns
+                    for timeline in subscriptions.of(account).values()
+                    for phase in phases_from(timeline, period.start_ns)
+                )
+            ]
+            self._found.update(found)
+            count += len(found)
+            if count >= self._count or start >= _EXAMINED_MAX:
+                # The page may be empty. Its last account is the cursor of the next one.
+                self._add(some[-1:], has_more=True)
+                return
+            await turns.step()

@@ -1,0 +1,56 @@
+"""Has the closed bills and settled adjustments that rules 12 have kept in memory turned into month records, step by step."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import weakref
+from typing import Final
+
+from tallymark_protocol.errors import TallymarkError
+from tallymark_store.corrections.calls import CorrectionCalls
+from tallymark_store.engine.store import Store
+from tallymark_store.fold import Fold
+from tallymark_store.fold.correction_steps import ShedBills
+from tallymark_store.partition.partition import Partition
+
+_log = logging.getLogger(__name__)
+
+STEP = ShedBills(pages=5, adjustments=300)  # about ten milliseconds of the loop's time
+_PENDING_BYTES_MAX: Final = 64 << 20  # of month records, above which the next step waits for a checkpoint
+_PAUSE_S: Final = 1.0
+
+
+class BillShedding:
+    """Sheds in the partitions that a store leads. Any call about bills starts it, so the hourly review does at the latest."""
+
+    def __init__(self, store: Store, corrections: CorrectionCalls) -> None:
+        self._store = store
+        self._corrections = corrections
+        self._begun: weakref.WeakSet[Fold] = weakref.WeakSet()  # whose shedding is under way, or done
+
+    def start(self, partition: Partition) -> None:
+        """Begin in the background, if the partition has anything to shed."""
+        fold = partition.fold
+        if fold not in self._begun and fold.adjustments.has_records:
+            self._begun.add(fold)
+            if _has_more(fold):
+                self._store.appends.run(self._run(partition, fold))
+
+    async def _run(self, partition: Partition, fold: Fold) -> None:
+        try:
+            while partition.fold is fold and _has_more(fold):
+                async with self._corrections.turn(partition):
+                    if has_room := fold.month_records.pending_bytes < _PENDING_BYTES_MAX:
+                        self._store.control_records.append_correction(partition, STEP)
+                        await self._corrections.wait_folded(partition)
+                await asyncio.sleep(0 if has_room else _PAUSE_S)
+        except TallymarkError as error:
+            self._begun.discard(fold)
+            _log.info("partition %d: moving old bills to files is delayed: %s", partition.partition, error)
+
+
+def _has_more(fold: Fold) -> bool:
+    return bool(
+        fold.bills.closed.pages or fold.bills.closed.entries or any(fold.adjustments.settled_in_memory())
+    )

@@ -1,0 +1,121 @@
+"""Lists a metric's adjustments, and finds them by id: open ones in memory, and settled ones in the month of their creation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from tallymark_framing.turns import Turns
+from tallymark_protocol.messages import AdjustmentLine, AdjustmentList
+from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number
+from tallymark_store.corrections.month_accounts import recorded_accounts
+from tallymark_store.engine.ports import Offload
+from tallymark_store.fold.adjustments import ADJUSTMENT_KINDS, place_of
+from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.partition.named_records import named
+from tallymark_store.partition.partition import Partition
+
+PAGE_ADJUSTMENTS: Final = 2_000  # after which a page takes those of no further log record
+_ACCOUNTS_AT_ONCE: Final = 1_000
+# A cursor is a month, counted from 1, times this number, plus an offset. A smaller cursor is the number of earlier
+# adjustments, which is all that a store of an older release understands.
+_OFFSETS: Final = 1 << 51
+
+
+def shown(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> AdjustmentLine:
+    """Return an adjustment as answers have it."""
+    (change,) = named(partition.judged.names, [line.change])
+    is_after_terms = change.end_ns > partition.fold.rules.terms_ns
+    return msgspec.structs.replace(line, change=change, due_ns=due_ns, is_after_terms=is_after_terms)
+
+
+class AdjustmentLists:
+    """Reads the adjustments of the metric with some uid, of one account or of all. Methods raise MonthFileDamagedError."""
+
+    def __init__(self, partition: Partition, offload: Offload, uid: int, account: int | None) -> None:
+        self._partition = partition
+        self._fold = partition.fold
+        self._adjustments = partition.fold.adjustments
+        self._offload = offload
+        self._uid = uid
+        self._account = account
+        self._turns = Turns()
+
+    async def page(self, call: AdjustmentList) -> tuple[list[AdjustmentLine], int]:
+        """Return a page, the oldest first, and the cursor of the next page; 0: there is none."""
+        cursor, end = max(call.cursor, 0), self._fold.applied
+        is_counted = not self._adjustments.has_records or 0 < cursor < _OFFSETS
+        skipped, (first_month, offset) = (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _OFFSETS))
+        count = skipped + PAGE_ADJUSTMENTS
+        # Memory comes first: an adjustment that is settled meanwhile is then found twice, instead of never.
+        found, recorded = self._in_memory(offset, count), 0
+        for month in self._months() if is_counted or not call.only_open else ():
+            if month >= FIRST_MONTH + first_month - 1 and recorded <= count:
+                lines = [one for one in await self._created_in(month) if offset <= place_of(one.id)[0] < end]
+                found |= {one.id: one for one in lines}
+                recorded += len(lines)
+        lines = [found[name] for name in sorted(found, key=place_of)]
+        if len(lines) <= count:
+            lines, cursor = lines[skipped:], 0
+        elif is_counted:
+            lines, cursor = lines[skipped:count], count
+        else:
+            last, month = place_of(lines[count - 1].id)[0], month_number(lines[count - 1].created_ns)
+            lines = [one for one in lines if place_of(one.id)[0] <= last]
+            cursor = (month - FIRST_MONTH + 1) * _OFFSETS + last + 1
+        return [shown(self._partition, one) for one in lines], cursor
+
+    async def by_id(self, ids: Collection[str]) -> dict[str, AdjustmentLine]:
+        """Return those of some adjustments that exist. The newest months are searched first."""
+        found = {name: line for name in ids if (line := self._adjustments.in_memory(name)) is not None}
+        missing = set(ids).difference(found)
+        for month in reversed(self._months()):
+            if missing:
+                found |= {one.id: one for one in await self._created_in(month) if one.id in missing}
+                missing.difference_update(found)
+        return {name: shown(self._partition, one) for name, one in found.items() if self._is_wanted(one)}
+
+    def _months(self) -> list[int]:
+        return list(self._fold.month_records.months(RecordKind.ADJUSTMENT))
+
+    def _is_wanted(self, line: AdjustmentLine) -> bool:
+        return line.uid == self._uid and self._account in {None, line.change.account_id}
+
+    def _in_memory(self, offset: int, count: int) -> dict[str, AdjustmentLine]:
+        """Return more than `count` adjustments of the log records from an offset on, or all. No record is cut."""
+        known, last = self._fold.corrections.adjustments, -1
+        found: dict[str, AdjustmentLine] = {}
+        for name in known if self._account is None else self._adjustments.by_account.get(self._account, ()):
+            if known[name][0] == self._uid and (own := place_of(name)[0]) >= offset:
+                if len(found) > count and own != last:
+                    break
+                line, last = self._adjustments.in_memory(name), own
+                assert line is not None, "memory has the id"
+                found[name] = line
+        return found
+
+    async def _created_in(self, month: int) -> list[AdjustmentLine]:
+        """Return the settled adjustments that were created in a month."""
+        records, after = self._fold.month_records, -1
+        found: list[AdjustmentLine] = []
+        while True:
+            if self._account is None:
+                accounts = await recorded_accounts(
+                    records, self._offload, RecordKind.ADJUSTMENT, month, after=after, count=_ACCOUNTS_AT_ONCE
+                )
+            else:
+                accounts = [self._account]
+            if accounts:
+                await records.load(self._offload, ADJUSTMENT_KINDS, [month], accounts[0], accounts[-1])
+            for account in accounts:
+                found += [
+                    one
+                    for one in self._adjustments.recorded(month, account)
+                    if one.uid == self._uid and month_number(one.created_ns) == month
+                ]
+                await self._turns.step()
+            if len(accounts) < _ACCOUNTS_AT_ONCE:
+                return found
+            after = accounts[-1]
