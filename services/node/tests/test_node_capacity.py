@@ -182,6 +182,7 @@ async def test_sets_that_fill_the_memory_take_no_new_values(site):
     assert await site.reasons(*events) == [None, FULL, None]
 
 
+@pytest.mark.long
 async def test_new_combinations_of_free_values_are_refused_last(site):
     """Only they can multiply without a new value."""
     pair = [DimensionFilter(key="from"), DimensionFilter(key="to")]
@@ -237,6 +238,7 @@ async def test_clients_keep_what_is_refused(site, tmp_path):
     ]
 
 
+@pytest.mark.long
 async def test_a_load_with_refused_rows_is_not_applied(site, tmp_path):
     """A load with known accounts and values is."""
     await site.client.advance_clock(to="2041-05-02")
@@ -290,3 +292,20 @@ async def test_an_upgrade_refuses_nothing_that_fitted(site, monkeypatch):
     await site.watch.check()
     assert await site.reasons(Event("newco", "users", 1), Event(9, "users", 1)) == [None, None]
     assert list(site.watch.capacity().warnings) == ["memory_setting"]
+
+
+@pytest.mark.long
+async def test_an_upgrade_refuses_nothing_when_the_sets_fill_as_in_every_month(site):
+    """The state fits at the upgrade, and is larger at each month's end. Sets count after a month in which everything has fitted."""
+    await site.stop()
+    (site.folder / "store" / samples.NAME).unlink()
+    await site.start()
+    await site.client.ingest([Event(7, "users", value) for value in range(3_000)])
+    for month in (6, 7):
+        await site.fill(0.95)
+        assert await site.reasons(Event(month * 100, "users", 1)) == [None]
+        await site.client.advance_clock(to=f"2041-{month:02}-01")
+    await site.fill(0.5)
+    await site.client.advance_clock(days=36)
+    await site.fill(0.95)
+    assert await site.reasons(Event(9, "users", 1)) == [FULL]

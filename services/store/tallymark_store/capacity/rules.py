@@ -9,7 +9,8 @@ Only unspillable state counts, because everything else gives way to it. By its s
 
 Earlier releases counted only sets and dimension values against `memory_bytes`, so their stores may have much more state than that.
 Until a store's state has once been below 80 % of the setting, its limit is therefore the machine's memory, and the setting limits
-only these two kinds.
+only these two kinds. Sets rise and fall with the month, so in a store that began with data they count only after a whole month
+below 80 %.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from tallymark_store.partition.restrictions import NOTHING, Refused
 WARNING_SHARE: Final = 0.8
 REFUSAL_SHARE: Final = 0.9
 WARNING_DAYS: Final = 30
+SETS_DAYS: Final = 35  # that include the end of a month
 # As a last resort, existing accounts are refused what fills the memory without a new dimension value: the refusal, the kind of
 # state that it limits, and the share at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
@@ -50,6 +52,7 @@ class Limits(NamedTuple):
     setting: int | None  # by `memory_bytes`
     machine: int | None  # the memory of the machine or container
     has_fitted: bool  # whether the state has ever been below the warning's share of the setting
+    counts_sets: bool = True
 
     @property
     def in_force(self) -> int | None:
@@ -67,7 +70,8 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
 
     def is_full(share: float, refusal: Refused) -> bool:
         limit, values = limits.in_force, use.kinds["sets"] + use.kinds["dimension_values"]
-        return reaches(use.unspillable_bytes, limit and share * limit, refusal) or reaches(
+        size = use.unspillable_bytes if limits.counts_sets else use.unspillable_bytes - use.kinds["sets"]
+        return reaches(size, limit and share * limit, refusal) or reaches(
             values, limits.setting and max(share, 1) * limits.setting, refusal
         )
 

@@ -34,6 +34,7 @@ class Samples(msgspec.Struct, frozen=True):
 
     days: tuple[Sample, ...] = ()  # the oldest first
     has_fitted: bool = False  # whether the state has ever been well within `memory_bytes`; see `rules`
+    sets_day: int = 0  # the day since 1970 from which sets count towards refusals; likewise
 
     def is_due(self, now_ns: int) -> bool:
         """Return whether the last sample is of another day."""

@@ -96,6 +96,11 @@ class CapacityWatch:
             self._samples = self._saved = await self._ports.offload(load_samples, self._disk)
         except DiskError as error:
             _log.warning("the samples of memory and disk can't be read: %s", error)
+        if self._samples == Samples() and any(one.log_end for one in self._store.partitions.values()):
+            self._samples = Samples(sets_day=self._today() + rules.SETS_DAYS)
+
+    def _today(self) -> int:
+        return self._store.clock.now_ns() // DAY_NS
 
     async def watch_memory(self) -> None:
         """Keep the budgets and the restrictions current, for ever."""
@@ -131,7 +136,13 @@ class CapacityWatch:
         )
 
     def _limits(self) -> rules.Limits:
-        return rules.Limits(self.limit_bytes, self._machine_bytes or None, self._samples.has_fitted)
+        samples = self._samples
+        return rules.Limits(
+            self.limit_bytes,
+            self._machine_bytes or None,
+            samples.has_fitted,
+            self._today() >= samples.sets_day,
+        )
 
     def check_memory(self) -> None:
         """Count the memory, have spillable state give way, and restrict the partitions or end their restrictions."""
@@ -145,6 +156,8 @@ class CapacityWatch:
         # A store that leads nothing may be new, with its replicas still to come.
         if leading and use.unspillable_bytes < rules.WARNING_SHARE * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
+        if not self._free_memory_bytes and self._today() < self._samples.sets_day:
+            self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
         if self._memory_bytes is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._limits().in_force
             self._use_room(memory_budget.room_of(self._memory_bytes, limit, use.unshared_bytes))
