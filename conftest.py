@@ -6,4 +6,5 @@ pytest_plugins = [
     "tests.plugins.hangs",
     "tests.plugins.repeating",
     "tests.plugins.collection",
+    "tests.plugins.disk_on_loop",
 ]

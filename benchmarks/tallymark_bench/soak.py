@@ -90,6 +90,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     reading: Reading
     take_p99_ms: float = 0.0  # of the probe
     total_p99_ms: float = 0.0
+    echo_p99_ms: float = 0.0  # of a server that only echoes
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,7 +107,7 @@ _HEAD = (
     f"{'min':>5} {'events/s':>9} {'memory MiB':>10} {'mapped':>7} {'of budget':>9} {'totals':>7} {'ids M':>6} "
     f"{'on disk':>7} {'log MiB':>8} {'archive':>8} {'B/event':>7} {'files':>5} {'lag K':>6} {'handles':>7} "
     f"{'ckpt MiB':>8} {'files':>5} {'receipt p50':>11} {'p99 ms':>7} {'query p50':>9} {'p99 ms':>7} {'top ms':>7} "
-    f"{'cores':>5} {'probe: take p99':>15} {'total p99':>9}"
+    f"{'cores':>5} {'probe: take p99':>15} {'total p99':>9} {'echo p99':>8}"
 )
 
 
@@ -120,7 +121,7 @@ def _show(line: Line, budget: int) -> None:
         f"{r.archive_bytes / max(r.archived, 1):7.2f} {r.archive_files:5} {r.archive_lag / 1e3:6,.0f} "
         f"{r.handles:7} {r.checkpoint_bytes / mib:8,.0f} {r.checkpoint_files:5} {line.receipt_p50_ms:11.1f} "
         f"{line.receipt_p99_ms:7.1f} {line.query_p50_ms:9.2f} {line.query_p99_ms:7.1f} {line.top_ms:7.0f} "
-        f"{line.cores:5.2f} {line.take_p99_ms:15.1f} {line.total_p99_ms:9.1f}"
+        f"{line.cores:5.2f} {line.take_p99_ms:15.1f} {line.total_p99_ms:9.1f} {line.echo_p99_ms:8.1f}"
     )
 
 
@@ -276,6 +277,7 @@ class _Soak:
             probed = await calls.take_times()
             self.probed.takes += probed.takes
             self.probed.totals += probed.totals
+            self.probed.echoes += probed.echoes
             self.probed.failures += probed.failures
             top = asked.pop("top", [])
             queries = sorted(taken for times in asked.values() for taken in times)
@@ -291,6 +293,7 @@ class _Soak:
                 reading=reading,
                 take_p99_ms=percentile(sorted(probed.takes), 0.99) * 1e3,
                 total_p99_ms=percentile(sorted(probed.totals), 0.99) * 1e3,
+                echo_p99_ms=percentile(sorted(probed.echoes), 0.99) * 1e3,
             )
             self.lines.append(line)
             _show(line, budget)
@@ -367,11 +370,12 @@ def _probe_verdicts(times: ProbeTimes) -> Iterator[Verdict]:
     """Return the verdicts on all calls of the probe."""
     for name, seconds in (("take", sorted(times.takes)), ("running total", sorted(times.totals))):
         for quantile, most in _PROBE_MS_MAX.items():
-            found = percentile(seconds, quantile) * 1e3
+            found, echo = (percentile(one, quantile) * 1e3 for one in (seconds, sorted(times.echoes)))
             yield Verdict(
                 what=f"probe: p{quantile * 100:g} of a {name}, ms",
                 wanted=f"<= {most:g}",
-                found=f"{found:,.1f} (p50: {percentile(seconds, 0.5) * 1e3:.1f}; {len(seconds):,} calls)",
+                found=f"{found:,.1f} (a bare echo: {echo:,.1f}; p50: {percentile(seconds, 0.5) * 1e3:.1f}; "
+                f"{len(seconds):,} calls)",
                 is_met=bool(seconds) and found <= most,
             )
     yield Verdict(

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
+from tallymark_framing.lone_caller import LoneCaller
 from tallymark_framing.polling import Polling
 
 
@@ -31,14 +32,16 @@ class Turn:
         depth: the number of reads that are being handled; 0 outside of a turn.
         dirty: the connections with frames to flush at the turn's end.
         polling: keeps a server's loop awake between turns; None: the loop sleeps.
+        lone: tells whether a server's loop has only one caller.
     """
 
-    __slots__ = ("_late", "_loop", "depth", "dirty", "polling")
+    __slots__ = ("_late", "_loop", "depth", "dirty", "lone", "polling")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.depth = 0
         self.dirty: list[Flushed] = []
         self.polling: Polling | None = None
+        self.lone = LoneCaller()
         self._loop = weakref.ref(loop)  # the turn lives as long as its loop, and must not keep it
         self._late: list[Callable[[], None]] = []
 

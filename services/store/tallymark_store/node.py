@@ -220,7 +220,7 @@ class StoreNode:
                     threads.close()
             await parts.store.close()
             if not self.failed.is_set():
-                parts.copies.save_watermarks()
+                await parts.copies.save_watermarks()
         if self._copy_keeper is not None:
             await self._copy_keeper.close()
         await self.catalog.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import threading
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -241,7 +242,7 @@ async def _wait_for_namesake(config: StoreConfig, coordinator: Coordinator, disk
 
 def _open_replicas(disk: Disk) -> ReplicasFile:
     try:
-        return ReplicasFile(disk)
+        return ReplicasFile(disk, threading.Lock())
     except ReplicasFileError as error:
         # Nobody knows what the copies here have promised: all of them must begin anew, or the file be restored.
         raise UnavailableError(f"{error}; {HOW_TO_REFILL}", retriable=False) from error

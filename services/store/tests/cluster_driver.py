@@ -36,6 +36,7 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import WalConfig
+from tallymark_store.wal.pages import PageCheck, check_loaded
 
 from .patient_clock import PatientClock
 from .store_driver import payload_of
@@ -138,6 +139,7 @@ class Cluster:
         self._answers = Answers()
         self._next = 0
         self._seed = 0
+        self.check_pages: PageCheck = check_loaded
 
     # ------------------------------------------------------------ nodes
 
@@ -152,6 +154,7 @@ class Cluster:
                 rng=random.Random(self._seed),
                 transport=Wire(self, name),
                 report=self.reports.append,
+                check_pages=self.check_pages,
             )
             node = self.nodes[name] = Node(msgspec.structs.replace(self.config, node_id=name), ports)
             await node.start(f"{name}:1")

@@ -256,8 +256,8 @@ async def test_a_chunk_that_a_checkpoint_lacks_is_not_taken_for_new(
 ) -> None:
     """A checkpoint of an older release may lack chunks. Their outcome is unknown until no client may retry them."""
 
-    def forgetful(partition: Partition, *args: Any) -> Any:
-        manifest, state = judge_parts(partition, *args)
+    def forgetful(partition: Partition, *args: Any, **named: Any) -> Any:
+        manifest, state = judge_parts(partition, *args, **named)
         del state["keeps-chunks"]
         state["windows"] = partition.judged.windows.entries(manifest.offset, manifest.last_append_ns)
         return manifest, state

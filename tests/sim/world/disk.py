@@ -162,7 +162,7 @@ class SimWalThreads:
         self._process.later(100_000, self._look_for_room)
         self.wake()
 
-    def wake(self) -> None:
+    def wake(self, *, is_alone: bool = False) -> None:
         if not self._busy and not self._closed:
             self._busy = True
             self._process.later(20_000, self._begin)

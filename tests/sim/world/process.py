@@ -27,6 +27,8 @@ from tallymark_store.fold.rules import BeginHistory
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import Position
+from tallymark_store.wal.errors import WouldWaitError
+from tallymark_store.wal.pages import Pages
 
 from .clock import SimClock
 from .coordination import Etcd, SimCoordinator
@@ -43,6 +45,7 @@ _SLOW: Final = (
     "tallymark_store.fold.",
     "tallymark_store.queries.answers",
     "tallymark_store.queries.stepped_reads",
+    "tallymark_store.wal.pages",
 )  # the modules whose work takes long
 
 
@@ -133,6 +136,7 @@ class Process:
         # Draws the leaderships that begin a new history; None: none does.
         self.history_rng: random.Random | None = None
         self._archive_rng = archive_rng
+        self._page_checks = 0
         self._world = world
         self._network = network
         self._etcd = etcd
@@ -222,6 +226,7 @@ class Process:
             threads=self._threads,
             offload=self._offload,
             aside=self._offload,
+            check_pages=self._check_pages,
             open_home=lambda _: SimTarget(self.home, gate, self.home_rng, self.failing_home),
             histories=histories,
         )
@@ -363,6 +368,13 @@ class Process:
 
         loop.post(lambda: loop.create_task(take()))
         return None
+
+    def _check_pages(self, pages: Pages) -> None:
+        """Find the pages of every second check not loaded."""
+        if len(pages):
+            self._page_checks += 1
+            if self._page_checks % 2:
+                raise WouldWaitError(pages.load)
 
     async def _offload(self, call: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Run a thread's work: of archive and totals after a delay, so that much happens in between; all else at once."""

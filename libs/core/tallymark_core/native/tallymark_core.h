@@ -1949,6 +1949,11 @@ TM_LONG int64_t tm_json_values(const uint8_t *text, int64_t length);
  * `field_types` has PROTOBUF_FIELDS bytes for each type: by field number the type of the field's message, or 0 for other fields. */
 TM_LONG int64_t tm_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t *field_types);
 
+/* ---------------------------------------------------------------- mapped files: pages.c */
+
+/* Return when the pages at some addresses are in memory. */
+TM_LONG void tm_load_pages(const uint8_t *const *pages, int64_t count, int64_t page_bytes);
+
 /* ---------------------------------------------------------------- the library itself: library.c */
 
 /* A digest of this header, which Python compares before it calls anything. */

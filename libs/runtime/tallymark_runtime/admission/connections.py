@@ -19,10 +19,11 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, NamedTuple, Protocol, cast
 from weakref import WeakValueDictionary
 
+from tallymark_framing.write_turns import turn_of
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.time_slices import SLICE_S, Scheduler, SlicedCoroutine, TimeSlice, Work
 from tallymark_runtime.system.process import open_files_max
-from tallymark_runtime.system.system_calls import release_memory
+from tallymark_runtime.system.system_calls import has_unread_bytes, release_memory
 
 _log = logging.getLogger(__name__)
 
@@ -228,6 +229,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         eviction: why the connection was evicted; "" if it wasn't.
         handshake: the task that sets the connection up, with TLS if the port has it. An eviction cancels it.
         time_slice: the caller's.
+        port: the same object for all connections of one listener.
     """
 
     def __init__(
@@ -241,6 +243,8 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self._admission = admission
         self._loop = asyncio.get_running_loop()
         self._clock = self._loop.time
+        self._lone = turn_of(self._loop).lone
+        self.port: object = new_protocol
         self._new_protocol = new_protocol
         self._protocol: Any = _NOBODY  # a `ServedProtocol` from the handshake to the end
         self._socket: asyncio.Transport | None = None  # None until the handshake is done
@@ -260,6 +264,11 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         self._usage.connections[self] = None
         self._admission.connection_count += 1
         self._admission._limit_connections(self._usage)
+
+    def has_input(self) -> bool:
+        """Return whether bytes wait in the socket."""
+        found = None if self._socket is None or self.is_closing() else self.get_extra_info("socket")
+        return found is not None and has_unread_bytes(found.fileno())
 
     # ------------------------------------------------------------ for the protocol
 
@@ -325,7 +334,10 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
 
     def data_received(self, data: bytes) -> None:
         """Pass data on, now or in the caller's next time slice."""
-        usage = self._usage
+        usage, lone = self._usage, self._lone
+        if lone.reader is not self:
+            lone.switch_to(self)
+        lone.read_s = began = self._clock()
         if usage.is_identified and self._is_counted:
             usage.connections.move_to_end(self)
             if self._buffer_bytes:
@@ -337,7 +349,6 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             self._undelivered += data
             self._deliver()
             return
-        began = self._clock()
         self._protocol.data_received(data)
         if spent_s := self._clock() - began:
             self.charge(spent_s)
@@ -366,6 +377,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop counting the connection, and break the reference cycle that would keep its buffers."""
         self._leave()
+        self._lone.forget(self)
         protocol, self._protocol, self._undelivered = self._protocol, _NOBODY, b""
         protocol.connection_lost(exc)
         self._admission._release_memory()

@@ -132,7 +132,7 @@ class Disk(Protocol):
     """A folder of files."""
 
     def at(self, folder: str) -> Disk:
-        """Return the port for a folder inside this one, which is created (durably) when it is missing."""
+        """Return the port for a folder inside this one, without waiting. Its first use creates it durably if it is missing."""
         ...
 
     def list(self) -> list[str]:

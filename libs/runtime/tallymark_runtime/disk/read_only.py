@@ -19,8 +19,10 @@ class ReadOnlyDisk(RealDisk):
     """A folder that may be missing; a missing folder has no files."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
-        self._lock_descriptor = -1
+        super().__init__(root, is_lazy=True)
+
+    def _make(self) -> None:
+        """Leave a missing folder missing."""
 
     def at(self, folder: str) -> ReadOnlyDisk:
         """Return the port for a folder inside this one."""

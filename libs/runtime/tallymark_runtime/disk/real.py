@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,9 @@ from tallymark_runtime.disk.port import ByteArray, BytesLike, DiskError, DiskFul
 from tallymark_runtime.system.system_calls import SYNCED_WRITE, has_name, read_at, sync_data, write_at
 
 IOV_MAX = 1_000  # buffers in one write; Linux allows 1,024
+_MAKING = (
+    threading.Lock()
+)  # so that no thread uses a folder that another thread has created and not yet synced
 
 
 class RealFile:
@@ -147,18 +151,32 @@ class RealDisk:
 
     _takes_room: bool | None = None  # whether overwriting takes room; None until asked
 
-    def __init__(self, root: Path) -> None:
-        self._root = root
+    def __init__(self, root: Path, *, is_lazy: bool = False) -> None:
+        """Create the folder: now, or with `is_lazy` at its first use."""
+        self._path = root
+        self._is_made = False
         self._lock_descriptor = -1
-        with mapped("create", str(root)):
+        if not is_lazy:
+            self._make()
+
+    @property
+    def _root(self) -> Path:
+        if not self._is_made:
+            self._make()
+        return self._path
+
+    def _make(self) -> None:
+        root = self._path
+        with _MAKING, mapped("create", str(root)):
             missing = [folder for folder in (root, *root.parents) if not folder.exists()]
             root.mkdir(parents=True, exist_ok=True)
             for folder in missing:
                 sync_folder(folder.parent)
+        self._is_made = True
 
     def at(self, folder: str) -> RealDisk:
-        """Return the port for a folder inside this one."""
-        return RealDisk(self._root / folder)
+        """Return the port for a folder inside this one, without touching the disk."""
+        return RealDisk(self._path / folder, is_lazy=True)
 
     def list(self) -> list[str]:
         """Return the names of the files here, sorted."""

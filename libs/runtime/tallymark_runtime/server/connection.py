@@ -239,6 +239,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         for frame in frames:
             kind = frame[0]
             if kind == _CALL:
+                if (self.in_flight or data_plane or frame is not frames[-1]) and self._admitted is not None:
+                    self._turn.lone.note_other_caller()  # the client doesn't wait for each answer
                 self._dispatch(frame)
             elif kind == _REPLICATE:
                 if access is not None and not access.takes_bundles_of(self.caller):

@@ -8,8 +8,8 @@ Each of these settings removes a measured cost:
   after each sync, and receipts wait for that.
 - glibc returns large freed blocks to the operating system, and every column array is such a block, so the next batch takes
   a page fault for each new page. If the blocks are kept, splitting a batch takes a third of the time.
-- Each connection and each mapped file uses a file descriptor, and a partition may map several hundred files. A server would
-  eventually reach the usual soft limit of 1,024. `tune` raises the soft limit to the hard limit.
+- Each connection uses a file descriptor, so a server would reach the usual soft limit of 1,024. `tune` raises the soft limit
+  to the hard limit.
 - Each full garbage collection scans every object of the compiler and of all modules, which takes tens of milliseconds. These
   objects live as long as the server, so `settle` excludes them from collection.
 

@@ -15,6 +15,7 @@ import os
 import resource
 import select
 import signal
+import termios
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -131,6 +132,14 @@ def _lsof_finds_writer(descriptor: int) -> bool:
     return not {b"aw", b"au"}.isdisjoint(listed.stdout.split())  # the access modes write and update
 
 
+def has_unread_bytes(descriptor: int) -> bool:
+    """Return whether bytes wait in a socket. False for a socket that has failed."""
+    try:
+        return any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
+    except (OSError, ValueError):
+        return False
+
+
 def process_facts(name: str) -> str:
     """Return a file of proc(5) about this process, such as `mountinfo`; "" where the system has none."""
     try:
@@ -154,7 +163,6 @@ HUGE_PAGES: Final[int | None] = getattr(mmap, "MADV_HUGEPAGE", None)
 SMALL_PAGES: Final[int | None] = getattr(mmap, "MADV_NOHUGEPAGE", None)
 HUGE_PAGES_NOW: Final = 25 if IS_LINUX else None  # MADV_COLLAPSE, since Linux 6.1; `mmap` has no name for it
 NOT_NEEDED: Final[int | None] = getattr(mmap, "MADV_DONTNEED", None)  # only Linux zeroes the pages
-NEEDED_SOON: Final[int | None] = getattr(mmap, "MADV_WILLNEED", None)
 RANDOM_READS: Final[int | None] = getattr(mmap, "MADV_RANDOM", None)
 
 

@@ -85,6 +85,7 @@ class Archiver:
     ) -> None:
         self._store = store
         self._disk = disk
+        self._free_bytes = 0  # of the disk, when the store was last found busy
         self._clock = clock
         self._events = events
         self._interval_ns = int(interval_s * 1e9)
@@ -190,6 +191,8 @@ class Archiver:
     async def _take(self, *, is_forced: bool) -> None:
         failure: Exception | None = None
         archives = self.archives
+        if not is_forced and self._may_wait():
+            self._free_bytes = await self._threads.run(self._disk.free_bytes)
         async with archives.lock:
             for number in sorted(archives.keys() | self._store.replicas.keys() | archives.abandoned):
                 try:
@@ -255,17 +258,13 @@ class Archiver:
             await archive.merge_next()
 
     def _has_to_wait(self, archive: PartitionArchive) -> bool:
-        """Whether the store is busy, and there is room for the log until it isn't.
+        """Whether the store is busy, and there is room for the log until it isn't."""
+        return self._may_wait() and self._lag_bytes(archive) <= min(self._lag_bytes_max, self._free_bytes)
 
-        Raises:
-            DiskError: the disk can't tell how much room there is.
-        """
-        if not self._lag_bytes_max:
-            return False
-        if not self._load.is_busy(self._clock.monotonic_ns(), self._store.events_folded):
-            return False
-        lag_bytes = self._lag_bytes(archive)
-        return lag_bytes <= self._lag_bytes_max and lag_bytes <= self._disk.free_bytes()
+    def _may_wait(self) -> bool:
+        return self._lag_bytes_max > 0 and self._load.is_busy(
+            self._clock.monotonic_ns(), self._store.events_folded
+        )
 
     def _lag_bytes(self, archive: PartitionArchive) -> int:
         """Return how much log, of all partitions, lies behind a partition's first event that isn't archived."""

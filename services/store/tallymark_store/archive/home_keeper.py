@@ -298,7 +298,7 @@ class HomeKeeper:
                 continue
             objects = objects_of(number, copy_id)
             for file in self._files.cache.of(objects):
-                self._files.drop(number, file)
+                await self._files.evict(number, file)
             if number not in self._archives:
                 await self._threads.run(_remove_cached, disk)  # no other part of the store looks after them
             for name in await self._threads.run(self._home.names, objects):

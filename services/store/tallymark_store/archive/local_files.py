@@ -45,6 +45,7 @@ class LocalFiles:
         self._home = home
         self._threads = threads
         self._fetches: dict[Key, asyncio.Task[None]] = {}
+        self._evictions: dict[Key, asyncio.Event] = {}  # files that a thread is removing; set afterwards
         self._dropped: list[Key] = []  # files to be removed, by their last names
 
     @contextlib.asynccontextmanager
@@ -126,6 +127,7 @@ class LocalFiles:
             self.cache.add(key, cached)  # before it is here, so that other fetches leave room for it
             with contextlib.suppress(HomeError):  # the fetch will tell whether the home can be reached
                 await self.make_room()
+        await self._wait_evicted(key)
         disk = self._archives.folder(key.partition)
         self.fetched_bytes += await self._threads.run(
             self._home.fetch, disk, cached.folder, cached.file, self._threads.check
@@ -151,7 +153,7 @@ class LocalFiles:
             if is_needed and not await self._is_at_home(cached):
                 missing = cached.file.object_name
             elif not self.cache.is_pinned(key) and key in self.cache:  # still
-                self.drop(key.partition, cached.file)
+                await self.evict(key.partition, cached.file)
         while self._dropped:
             key = self._dropped.pop()
             await self._threads.run(remove_if_there, self._archives.folder(key.partition), key.name)
@@ -162,8 +164,28 @@ class LocalFiles:
         assert self._home is not None, "only files at home are cached"
         return bool(await self._threads.run(self._home.has, cached.folder, cached.file))
 
+    async def evict(self, number: int, file: ArchiveFile) -> None:
+        """Remove a cached file; the next reader fetches it. Raises DiskError."""
+        assert file.at_home, "no other place has the file"
+        key = Key(number, file.local_name)
+        self.cache.forget(key)
+        if key in self._evictions:
+            await self._wait_evicted(key)
+            return
+        self._evictions[key] = asyncio.Event()
+        try:
+            await self._threads.run(remove_if_there, self._archives.folder(number), key.name)
+        finally:
+            self._evictions.pop(key).set()
+            if (archive := self._archives.get(number)) is not None:
+                archive.reader.release(file.name)
+
+    async def _wait_evicted(self, key: Key) -> None:
+        while key in self._evictions:
+            await self._evictions[key].wait()
+
     def drop(self, number: int, file: ArchiveFile) -> None:
-        """Take a cached file away from readers at once; the next reader fetches it."""
+        """Take a damaged cached file away from readers at once; the next reader fetches it."""
         assert file.at_home, "no other place has the file"
         self.cache.forget(Key(number, file.local_name))
         archive = self._archives.get(number)

@@ -141,7 +141,7 @@ class PartitionArchive:
             if self.is_current and shared.store.partitions.get(number) is partition:
                 shared.store.refuse(partition, error)
             return False
-        shared.store.wal.segments.forget_maps_before(planned.cursor.segment)
+        shared.store.wal.segments.release_before(planned.cursor.segment)
         if not self.is_current:
             return False
         files = self.manifest.files if written is None else (*self.manifest.files, written)
@@ -327,19 +327,23 @@ class PartitionArchive:
         """
         manifest = msgspec.structs.replace(manifest, files=self.retention.with_due(manifest.files))
         names = {file.name for file in manifest.files}
-        # A query that begins while the manifest is switched needs the files that are removed by then.
-        try:
-            self.reader.keep([file for file in self.manifest.files if file.name not in names])
-        except ArchiveDamagedError as error:
-            raise ArchiveError(error.message) from error
-        self.is_certain = False
+        removed = [file for file in self.manifest.files if file.name not in names]
+        was_certain, self.is_certain = self.is_certain, False
         self.is_switched.clear()
         pinned = self._shared.pinned.names(manifest.partition)
         try:
-            await self._shared.threads.run(manifests.publish, self.disk, manifest, pinned)
+            await self._shared.threads.run(self._write_manifest, manifest, removed, pinned)
             self.manifest = manifest
+        except ArchiveDamagedError as error:
+            self.is_certain = was_certain
+            raise ArchiveError(error.message) from error
         finally:
             self.is_switched.set()
         self.retention.published()
         self.is_certain = True
         self.reader.switch(manifest)
+
+    def _write_manifest(self, manifest: Manifest, removed: list[ArchiveFile], pinned: frozenset[str]) -> None:
+        # A query that begins while the manifest is switched needs the files that are removed by then.
+        self.reader.keep(removed)
+        manifests.publish(self.disk, manifest, pinned)

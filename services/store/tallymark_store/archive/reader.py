@@ -34,7 +34,7 @@ from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, Colu
 from tallymark_store.queries.scan.bucket_plan import are_timed_in
 
 # The budget of all readers of a store together:
-FILES_MAX: Final = 32  # mapped, each with a file handle; mapping one again takes 0.1 ms
+FILES_MAX: Final = 32  # mapped; mapping one again takes 0.1 ms
 INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # of statistics: some 10 KB a file at most
 # Parsed: 1.7 MB for 8 million events; parsing one again takes 1 to 3 ms.
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024

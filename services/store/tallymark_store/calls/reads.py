@@ -59,9 +59,13 @@ class ReadCalls:
 
     async def answer(self, call: Read) -> Message:
         """Answer a read. Raises TallymarkError."""
-        if call.consistency == Consistency.STALE:
-            return await self._answer_stale(call)
-        return await self._answer_as_leader(call)
+        self._store.reads_in_progress += 1
+        try:
+            if call.consistency == Consistency.STALE:
+                return await self._answer_stale(call)
+            return await self._answer_as_leader(call)
+        finally:
+            self._store.reads_in_progress -= 1
 
     def answer_now(self, call: StoreRealtime) -> RealtimeResult | None:
         """Answer a read of a running total that waits for nothing; None: `answer` is to do it.

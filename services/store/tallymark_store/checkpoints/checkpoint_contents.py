@@ -18,13 +18,16 @@ from tallymark_store.replication.ports import Membership
 
 
 def judge_parts(
-    partition: Partition, memberships: Sequence[Membership] = ()
+    partition: Partition, memberships: Sequence[Membership] = (), *, with_outcomes: bool = True
 ) -> tuple[Manifest, dict[str, container.Section]]:
-    """Return a partition's state at its applied offset, but for event ids and totals, with the manifest to fill in."""
+    """Return a partition's state at its applied offset, but for event ids and totals, with the manifest to fill in.
+
+    Without `with_outcomes`, the caller fills in the part "outcomes", too.
+    """
     offset, index = partition.applied, partition.index
     parts: dict[str, container.Section] = {
         "windows": partition.judged.windows.entries(offset),
-        "outcomes": partition.judged.outcomes.encode(offset),
+        "outcomes": partition.judged.outcomes.encode(offset) if with_outcomes else b"",
         "times": partition.judged.times.below(index, offset),
         **partition.judged.names.parts(),
         **ledger_parts(partition.judged.ledger, offset, index.append_ns_before(offset)),

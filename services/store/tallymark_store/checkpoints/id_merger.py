@@ -166,7 +166,7 @@ class IdMerger:
         finally:
             self._pins.unpin(owner)
             if merge is not None:
-                merge.close()
+                await self._offload(merge.close)
         return True
 
     async def _plan(self, number: int, disk: Disk) -> _Merge | None:

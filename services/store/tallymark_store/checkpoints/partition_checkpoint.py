@@ -136,11 +136,14 @@ class PartitionCheckpoints:
         replica = self._store.replicas.get(partition.partition)
         async with self._store.folding.held(partition) as run:
             memberships = [] if replica is None else replica.memberships_below(partition.applied)
-            manifest, parts = judge_parts(partition, memberships)
+            manifest, parts = judge_parts(partition, memberships, with_outcomes=False)
+            encode_outcomes = partition.judged.outcomes.encoder(manifest.offset)
             id_floor, fold = partition.dedup_floor(manifest.last_append_ns), partition.fold
             flush = fold.month_records.begin_flush()
             parts |= totals_parts(await run(partial(snapshot_of, fold)))
-            return _State(manifest, parts, id_floor, fold, flush)
+        parts["outcomes"] = await self._offload(encode_outcomes)
+        self._store.folding.check_kept(partition)
+        return _State(manifest, parts, id_floor, fold, flush)
 
     async def _write_months(self, partition: Partition, state: _State) -> _State:
         """Write the new month records to files, from which the fold then reads them. Return the state that lists the files."""

@@ -99,7 +99,8 @@ class CopyKeeper:
         await self._records.start()
         self._generation = generation_of(recovery_in(self._records.items()))
         self._number = _saved_in(self._records.item(self._key)).number
-        copy = read_copy(self._disk, lambda _: None)  # `StoreRecovery` has reported any damage
+        # `StoreRecovery` has reported any damage.
+        copy = await self._ports.offload(read_copy, self._disk, lambda _: None)
         if copy is not None and copy.is_ahead_of(self._generation, self._number):
             await mark_if_outdated(self._ports.coordinator, copy)
             raise UnavailableError(LOST, retriable=False)
@@ -144,7 +145,8 @@ class CopyKeeper:
             _log.critical("%s", LOST)
             self.is_lost = True
             try:
-                await mark_if_outdated(coordinator, read_copy(self._disk, lambda _: None))
+                saved_copy = await self._ports.offload(read_copy, self._disk, lambda _: None)
+                await mark_if_outdated(coordinator, saved_copy)
             finally:
                 self._failed.set()
             return False

@@ -12,7 +12,7 @@ Read `Appends` from top to bottom, in the order in which its methods run:
 
 Many requests are in flight at once, and share one sync, one message per follower and one commit.
 A request blocks only on codes that the partition doesn't know, which are first read from the coordinator. Takes also
-wait for the recounts of their accounts.
+wait for the recounts of their accounts, and an append that needs the disk is parked while a thread waits for it (`parked_appends`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import asyncio
 import functools
 import logging
 from collections import defaultdict, deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import google_crc32c
@@ -49,6 +49,7 @@ from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_store.engine.own_appends import OwnAppend, with_new_usage
+from tallymark_store.engine.parked_appends import ParkedAppends
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import FEATURES, version_for
 from tallymark_store.fold.schemas import PayloadMetrics
@@ -61,7 +62,9 @@ from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
 from tallymark_store.partition.takes import chains_of, stale_chains
 from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta
+from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
+from tallymark_store.wal.pages import PageCheck
 
 if TYPE_CHECKING:
     from tallymark_protocol.wire.frames import Frame
@@ -167,6 +170,8 @@ class Appends:
         self._loop = asyncio.get_running_loop()
         self._turn = turn_of(self._loop)
         self._running: set[asyncio.Task[None]] = set()
+        self._parked = ParkedAppends(store.offload, self.run)
+        self._check_pages = store.check_pages
         self._flush_due = False
         self._waiting: defaultdict[int, deque[_Waiting]] = defaultdict(deque)  # by partition, in log order
         self._synced: deque[Group] = deque()  # from the log's thread
@@ -193,10 +198,20 @@ class Appends:
     def take(self, request: AppendRequest) -> None:
         """Take a payload with its right checksum; it is answered once, within this call or after its commit."""
         try:
-            self._append(request)
+            if self._parked.by_partition and self._is_behind_parked(request):
+                self._park(request, None)
+                return
+            try:
+                self._append(request, self._check_pages)
+            except WouldWaitError as error:
+                self._park(request, error.wait)
         except Exception as error:
             # Whatever it is, it must not keep the frames behind this one from their answers.
             self._refuse(request, error)
+
+    def take_own(self, request: AppendRequest) -> None:
+        """Take a payload of the leader itself. It is never parked: the leader has made it from the state as it is now."""
+        self._resume(request, None)
 
     def append_at(self, request: AppendRequest, now_ns: int) -> None:
         """Write a payload of metrics that the partition knows as the next record, and no other record. Raises as the leader answers."""
@@ -204,7 +219,9 @@ class Appends:
         if len(payload) > limits.FRESH_BYTES_MAX or not self._judge(request, partition, None, now_ns):
             self._judge(request, partition, self._place(partition, as_array(payload)), now_ns)
 
-    def _append(self, request: AppendRequest, *, is_resolved: bool = False) -> None:
+    def _append(
+        self, request: AppendRequest, check: PageCheck | None = None, *, is_resolved: bool = False
+    ) -> None:
         header, payload = request.header, request.payload
         partition = self.leading(header.partition)
         if partition.schemas_stale:  # before the codes are looked up: a deleted metric takes no event
@@ -216,7 +233,7 @@ class Appends:
             and is_current
             and not self._second_metrics.are_possible
             and PAYLOAD_HEADER_BYTES <= len(payload) <= limits.FRESH_BYTES_MAX
-            and self._judge(request, partition, None)
+            and self._judge(request, partition, None, 0, check)
         ):
             return
         placed = self._place(partition, as_array(payload))
@@ -227,7 +244,7 @@ class Appends:
         if not is_resolved and (not is_current or lacks_any):
             self.run(self._resolve(request, partition, placed))
         elif request.kind == _LOOK_UPS:
-            self._look_up(request, partition, placed)
+            self._look_up(request, partition, placed, check)
         elif (
             request.kind == _TAKES
             and (stale := stale_chains(ledger, schemas, *placed[:2], placed.metrics.slots))
@@ -235,7 +252,7 @@ class Appends:
         ):
             self.run(self._after_recounts(request, partition, placed))
         else:
-            self._judge(request, partition, placed._replace(second=known))
+            self._judge(request, partition, placed._replace(second=known), check=check)
 
     def _place(self, partition: Partition, data: Bytes) -> _Placed:
         columns = np.zeros(COLUMNS, dtype=np.int64)
@@ -270,12 +287,17 @@ class Appends:
     # ------------------------------------------------------------ judged and written
 
     def _judge(
-        self, request: AppendRequest, partition: Partition, placed: _Placed | None, at_ns: int = 0
+        self,
+        request: AppendRequest,
+        partition: Partition,
+        placed: _Placed | None,
+        at_ns: int = 0,
+        check: PageCheck | None = None,
     ) -> bool:
         """Judge a payload, write its record to the log's buffer, and have it answered.
 
         Without `placed`, only a payload whose chunks and events are all new is judged. Return False for another one, with
-        nothing changed. `at_ns` is for `append_at`.
+        nothing changed. `at_ns` is for `append_at`. With `check`, raise WouldWaitError in place of waiting for the disk.
         """
         if placed is None and partition.restrictions is not None:
             return False
@@ -284,7 +306,9 @@ class Appends:
         # Judging first and finding no room then would mean to take every id out of the index again.
         n = 0 if placed is None else int(placed.columns[C_EVENTS])  # a fresh record has no verdicts
         most = batch_bytes_max(len(payload), n)
-        self._wal.check_room(most if placed is None else most * (1 + len(placed.second)))
+        self._wal.check_room(
+            most if placed is None else most * (1 + len(placed.second)), may_wait=check is None
+        )
         now_ns = at_ns or self.wall_ns(number)
         index = self._wal.partitions[number]
         base = index.log_end
@@ -294,7 +318,7 @@ class Appends:
                 if prepared is None:
                     return False
             else:
-                prepared = self._prepare(request, partition, index, placed, now_ns)
+                prepared = self._prepare(request, partition, index, placed, now_ns, check)
             item = prepared.item
             if item is not None:
                 meta = RecordMeta(
@@ -308,6 +332,8 @@ class Appends:
                     prepared.max_time_ns,
                 )
                 self._wal.append(meta, prepared.record)
+        except WouldWaitError:
+            raise
         except BaseException as error:
             # Whatever it was, the log does not hold these events: their ids must not stand for anything.
             judge.back_out(
@@ -352,6 +378,7 @@ class Appends:
         index: PartitionIndex,
         placed: _Placed,
         now_ns: int,
+        check: PageCheck | None,
     ) -> Prepared:
         payload, without_memory = request.payload, _without_memory(request, partition, placed, now_ns)
         if partition.restrictions is not None and without_memory is None and _may_be_fresh(request, placed):
@@ -369,6 +396,7 @@ class Appends:
             functools.partial(self._read_verdicts, partition.partition),
             takes=request.kind == _TAKES,
             without_memory=without_memory,
+            check=check,
         )
         if placed.second and prepared.item is not None:
             # The record's payload, not the request's: the judge leaves out what events of erased accounts say.
@@ -391,24 +419,28 @@ class Appends:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
-    def _look_up(self, request: AppendRequest, partition: Partition, placed: _Placed) -> None:
+    def _look_up(
+        self, request: AppendRequest, partition: Partition, placed: _Placed, check: PageCheck | None
+    ) -> None:
         """Answer what would become of events, and store none."""
         number = partition.partition
         index = self._wal.partitions[number]
-        answer = self._looked_up(partition, placed, request.header.checksum)
+        answer = self._looked_up(partition, placed, request.header.checksum, check)
         if index.log_end <= partition.high_watermark:
             request.appended(answer)
         else:  # the answer may rely on an event that isn't committed yet
             self._waiting[number].append(_Waiting(index.log_end, request, answer))
 
-    def _looked_up(self, partition: Partition, placed: _Placed, checksum: int) -> Appended:
+    def _looked_up(
+        self, partition: Partition, placed: _Placed, checksum: int, check: PageCheck | None = None
+    ) -> Appended:
         number = partition.partition
         index = self._wal.partitions[number]
         data, columns, metrics, _ = placed
         read = functools.partial(self._read_verdicts, number)
         now_ns = self.wall_ns(number)
         answer = judge.prepare(
-            partition, index, data, columns, checksum, metrics, now_ns, read, stores=False
+            partition, index, data, columns, checksum, metrics, now_ns, read, stores=False, check=check
         ).answer
         if answer.chunks is None:
             return answer
@@ -452,7 +484,11 @@ class Appends:
             # The way over the network is the longer one.
             self._store.replicating.flush()
             self._synced_called = True  # what is synced within this very call is taken in right behind it
-            self.threads.wake()
+            lone = self._turn.lone
+            is_alone = lone.read_s >= lone.shared_until_s and not self._store.reads_in_progress
+            self.threads.wake(is_alone=is_alone)
+            if is_alone and lone.read_s < lone.paired_until_s:
+                lone.look_for_input()
             with self._turn:
                 self._take_synced()
 
@@ -538,6 +574,25 @@ class Appends:
         partition = self._store.partitions.get(error.partition) if isinstance(error, DamagedError) else None
         found = None if partition is None else partition.error
         request.refused(error if found is None else found)
+
+    def _is_behind_parked(self, request: AppendRequest) -> bool:
+        number = request.header.partition
+        return number in self._parked.by_partition and self._parked.has_any(number, _producers_of(request))
+
+    def _park(self, request: AppendRequest, wait: Callable[[], None] | None) -> None:
+        def resume(has_waited: bool) -> None:
+            self._resume(request, None if has_waited else self._check_pages)
+
+        self._parked.park(request, _producers_of(request), wait, resume)
+
+    def _resume(self, request: AppendRequest, check: PageCheck | None) -> None:
+        """Judge or refuse an append, whatever is parked. Raises only WouldWaitError."""
+        try:
+            self._append(request, check)
+        except WouldWaitError:
+            raise
+        except Exception as error:
+            self._refuse(request, error)
 
     def _read_verdicts(self, number: int, offset: int) -> LoggedVerdicts:
         """Read the verdicts of the record at `offset`, to answer a repeat as it was answered first."""
@@ -633,6 +688,14 @@ class Appends:
         if self._marker is not None:
             self._marker.cancel()
             self._marker = None
+
+
+def _producers_of(request: AppendRequest) -> frozenset[int]:
+    """Return the producers of a payload's chunks; none if it is malformed, for which it is refused anyway."""
+    data, columns = as_array(request.payload), np.zeros(COLUMNS, dtype=np.int64)
+    if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
+        return frozenset()
+    return frozenset(judge.chunk_words(data, columns)[:, 0].tolist())
 
 
 def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:

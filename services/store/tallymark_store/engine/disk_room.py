@@ -26,7 +26,11 @@ class DiskReserve(msgspec.Struct, frozen=True):
         Raises:
             DiskFullError: it doesn't, or would take of the bytes that have to stay free.
         """
-        if disk.free_bytes() < size + self.reserve_bytes:
+        self.check_free(disk.free_bytes(), name, size)
+
+    def check_free(self, free_bytes: int, name: str, size: int) -> None:
+        """Do as `check` for a disk with so many free bytes."""
+        if free_bytes < size + self.reserve_bytes:
             raise DiskFullError("make room for", name, errno.ENOSPC)
 
     @contextlib.contextmanager

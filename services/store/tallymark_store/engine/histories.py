@@ -161,7 +161,7 @@ class Histories:
                         break
                 await store.wait_news()
         try:
-            self._disk.remove(NAME)
-            self._disk.sync_dir()
+            await store.offload(self._disk.remove, NAME)
+            await store.offload(self._disk.sync_dir)
         except DiskError as error:
             _log.warning("the file %s couldn't be removed, and stays until a later start: %s", NAME, error)

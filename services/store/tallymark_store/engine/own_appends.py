@@ -42,7 +42,7 @@ async def append_own(
     """Store a partition's payload as if a gateway had sent it. `is_restricted` as in `OwnAppend`. Raises as the leader answers."""
     request = OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
     request.is_restricted = is_restricted
-    store.appends.take(request)
+    store.appends.take_own(request)
     return await request.future
 
 

@@ -18,6 +18,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.histories import Histories
 from tallymark_store.replication.wire import Transport
 from tallymark_store.wal import Group, Wal, WalThreads
+from tallymark_store.wal.pages import PageCheck, check_loaded
 
 Offload = Callable[..., Awaitable[Any]]  # runs a function that waits for the disk; `asyncio.to_thread`
 
@@ -29,8 +30,8 @@ class Threads(Protocol):
         """Begin."""
         ...
 
-    def wake(self) -> None:
-        """Sync what was appended."""
+    def wake(self, *, is_alone: bool = False) -> None:
+        """Sync what was appended. `is_alone`: the loop has nobody else to serve, so it may wait for the disk."""
         ...
 
     def close(self) -> None:
@@ -62,6 +63,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     # Runs functions that read totals while the fold waits for them (`partition.freezing`), or that wait for the archive's
     # home; None: in threads of their own.
     aside: Offload | None = None
+    check_pages: PageCheck = check_loaded  # decides whether the loop may read pages of mapped files
     pause_reading: Callable[[bool], None] = lambda _: None  # True: clients must wait; False: no longer
     # Makes a connection for the lease alone, which a thread then renews; None: the event loop renews the lease.
     lease_coordinator: Callable[[], Coordinator] | None = None

@@ -121,7 +121,9 @@ class Store:
         self.generations: dict[int, int] = {}
         self.counters = StoreCounters()
         self._histories = data.histories
-        self._offload = ports.offload
+        self.offload = ports.offload
+        self.check_pages = ports.check_pages
+        self.reads_in_progress = 0  # that wait or run in steps
         self._config = config
         self._loop = asyncio.get_running_loop()
         self._checkpoints = checkpoints
@@ -496,7 +498,7 @@ class Store:
         self.bookkeeper.close()
         await self.refolding.close()
         self.tail.close()
-        await self.appends.close(self._offload)
+        await self.appends.close(self.offload)
         self.replicating.close()
         self.folding.close()
         self.folding.finish(self.partitions.values())

@@ -56,6 +56,7 @@ from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.takes import Room, answer_with_rooms, judge_grants, judge_takes, lone_room
 from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.format import pack_batch_prefix
+from tallymark_store.wal.pages import PageCheck
 
 if TYPE_CHECKING:
     from tallymark_store.partition.partition import Partition
@@ -174,6 +175,7 @@ def prepare(
     takes: bool = False,
     stores: bool = True,
     without_memory: Mask | None = None,
+    check: PageCheck | None = None,
 ) -> Prepared:
     """Judge a validated payload, and make its record and its answer.
 
@@ -192,6 +194,7 @@ def prepare(
         takes: whether events are stored only if their features have enough left.
         stores: whether the record is for the log. If not, nothing is remembered, and only the answer counts.
         without_memory: by event, whether the store has no memory for it; None: it has memory for all.
+        check: gets the blocks of ids that would be read from files. If it raises, nothing is remembered.
     """
     erased = partition.judged.erased
     late = late_events.withheld(erased, payload, columns) if erased.end else None
@@ -206,7 +209,7 @@ def prepare(
     if has_grants:
         append_ns = partition.judged.later_stamp(now_ns)
     if partition.judged.schemas.sealed_carrying_slots:
-        moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns)
+        moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
             payload, columns, checksum = moved
     if takes and n == 1 and stores and late is None and without_memory is None:
@@ -232,7 +235,7 @@ def prepare(
     rooms: list[Room] = []
     if takes:
         originals, stored, rooms = _judge_takes(
-            partition, index, payload, columns, slots, append_ns, verdicts, without_memory
+            partition, index, payload, columns, slots, append_ns, verdicts, without_memory, check
         )
     elif new:
 
@@ -240,7 +243,16 @@ def prepare(
             if has_grants:
                 judge_grants(ledger, payload, columns, partition.judged.schemas, slots, append_ns, found)
             return _judge_each_event(
-                partition, index, payload, columns, slots, append_ns, found, without_memory, stores=stores
+                partition,
+                index,
+                payload,
+                columns,
+                slots,
+                append_ns,
+                found,
+                without_memory,
+                stores=stores,
+                check=check,
             )
 
         if standing_together := together.flagged(chunks, judged.verdicts):
@@ -293,7 +305,13 @@ def prepare(
 
 
 def _with_moved_changes(
-    partition: Partition, index: PartitionIndex, payload: Bytes, columns: Ints, slots: Ints, append_ns: int
+    partition: Partition,
+    index: PartitionIndex,
+    payload: Bytes,
+    columns: Ints,
+    slots: Ints,
+    append_ns: int,
+    check: PageCheck | None,
 ) -> sealed_changes.Moved | None:
     judged = partition.judged
 
@@ -302,7 +320,7 @@ def _with_moved_changes(
         if placed[C_ID_ENCODING] == PLAIN:
             ids = ids_of(data, placed, slots, judged.schemas.arrays, verdicts)
             floor = judged.times.floor(index, append_ns)
-            _look_up(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False)
+            _look_up(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False, check=check)
         found: sealed_changes.Mask = verdicts == Reason.DUPLICATE
         return found
 
@@ -383,6 +401,7 @@ def _judge_each_event(
     without_memory: Mask | None,
     *,
     stores: bool,
+    check: PageCheck | None,
 ) -> tuple[Ints, int]:
     """Fill `verdicts`; return the offsets that duplicates and conflicts repeat, in order, and how many events are stored."""
     schemas = partition.judged.schemas
@@ -399,7 +418,7 @@ def _judge_each_event(
                 ids.wants[(barred != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
             floor = partition.judged.times.floor(index, append_ns)
             base = index.log_end
-            original = _look_up(partition, ids, verdicts, base=base, floor=floor, stores=stores)
+            original = _look_up(partition, ids, verdicts, base=base, floor=floor, stores=stores, check=check)
             if not stores:
                 _find_repeats(ids, verdicts, original, base)
             originals = original[original >= 0]
@@ -443,6 +462,7 @@ def _judge_takes(
     append_ns: int,
     verdicts: Bytes,
     without_memory: Mask | None,
+    check: PageCheck | None,
 ) -> tuple[Ints, int, list[Room]]:
     """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
 
@@ -463,7 +483,7 @@ def _judge_takes(
     ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
     floor, base = partition.judged.times.floor(index, append_ns), index.log_end
     looked = ids._replace(wants=np.where(ids.wants != 0, LOOK_UP_ONLY, 0).astype(np.uint8))
-    original = _look_up(partition, looked, verdicts, base=base, floor=floor)
+    original = _look_up(partition, looked, verdicts, base=base, floor=floor, check=check)
     keys = [
         (lo, hi) if wants else (0, 0)
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)
@@ -513,7 +533,14 @@ def of_accepted(ids: EventIds, verdicts: Bytes) -> EventIds:
 
 
 def _look_up(
-    partition: Partition, ids: EventIds, verdicts: Bytes, *, base: int, floor: int, stores: bool = True
+    partition: Partition,
+    ids: EventIds,
+    verdicts: Bytes,
+    *,
+    base: int,
+    floor: int,
+    stores: bool = True,
+    check: PageCheck | None = None,
 ) -> Ints:
     """Judge the ids of a batch that is to be appended at `base`, and remember them if it `stores` its events.
 
@@ -525,7 +552,7 @@ def _look_up(
     dedup = partition.judged.dedup
     original = np.full(len(verdicts), -1, dtype=np.int64)
     fingerprints = dedup.judge(
-        ids.keys_lo, ids.keys_hi, ids.fingerprints, ids.wants, base, floor, verdicts, original
+        ids.keys_lo, ids.keys_hi, ids.fingerprints, ids.wants, base, floor, verdicts, original, check
     )
     at = np.flatnonzero(original >= 0)
     if stores and len(at) and base >= partition.judged.rules.ordered_from:

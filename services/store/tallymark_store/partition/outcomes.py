@@ -15,6 +15,8 @@ from __future__ import annotations
 import hashlib
 import itertools
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -140,8 +142,11 @@ class Outcomes:
 
     def encode(self, end: int) -> bytes:
         """Return the outcomes of the records below `end` as bytes, for a checkpoint."""
-        entries = [entry for part in (self._folded, self._waiting) for entry in part if entry.base < end]
-        return msgspec.msgpack.encode(_SavedOutcomes(min(self._floor, end), entries))
+        return self.encoder(end)()
+
+    def encoder(self, end: int) -> Callable[[], bytes]:
+        """Return a function for any thread that returns what `encode` returns now."""
+        return partial(_encoded, min(self._floor, end), end, [*self._folded, *self._waiting])
 
     def digest(self, end: int) -> int:
         """Return a 128-bit digest of the outcomes below `end`, the applied offset."""
@@ -177,3 +182,10 @@ class Outcomes:
             outcomes._folded.append(entry)
             outcomes._folded_bytes += entry.size
         return outcomes
+
+
+def _encoded(floor: int, end: int, entries: list[_RecordOutcomes]) -> bytes:
+    """Encode a `_SavedOutcomes` in pieces: one call would hold the interpreter's lock for up to 60 ms, and `join` releases it."""
+    pieces = [msgspec.msgpack.encode(entry) for entry in entries if entry.base < end]
+    head = msgspec.msgpack.encode((floor, [None] * len(pieces)))  # each None takes one byte
+    return b"".join([head[: len(head) - len(pieces)], *pieces])

@@ -20,6 +20,7 @@ from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.engine.store import WAY_OUT, Store
+from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
@@ -190,7 +191,8 @@ class HostedReplicas:
             turns += 1
             try:
                 if turns % WATERMARKS_EVERY == 0:
-                    self.save_watermarks()
+                    if not await self.save_watermarks():
+                        return
                     if noted != (life := self._store.replicating.file.life):
                         await self._coordination.note_life(life)
                         noted = life
@@ -243,12 +245,14 @@ class HostedReplicas:
 
     # ------------------------------------------------------------ watermarks
 
-    def save_watermarks(self) -> None:
+    async def save_watermarks(self) -> bool:
         """Record the high watermarks, if they have risen: a log that ends below its recorded one has lost records.
 
         The number of this life is raised with them, and the coordinator is told. So a disk that is put back from an image is
         recognised, also if the image was taken after the last start. The file also keeps earlier releases from a log that
         follows newer rules (`replication.promises`).
+
+        Returns False if the disk has failed, and the process ends.
         """
         file = self._store.replicating.file
         states = dict(file.states)
@@ -261,11 +265,15 @@ class HostedReplicas:
                 states[number] = msgspec.structs.replace(state, high_watermark=known)
         has_newer_rules = any(p.fold.rules.version > 1 for p in self._store.partitions.values())
         if states == file.states and has_newer_rules <= file.has_newer_rules:
-            return
+            return True
         try:
-            file.begin_life(file.life + 1, states, has_newer_rules=has_newer_rules)
+            await to_the_end(
+                self._store.offload(file.raise_watermarks(states, has_newer_rules=has_newer_rules))
+            )
         except DiskError as error:
             self._store.log_failed(error)
+            return False
+        return True
 
 
 def checkpointed_memberships(manifest: Manifest | None) -> list[Membership]:

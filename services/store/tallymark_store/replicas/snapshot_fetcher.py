@@ -113,9 +113,10 @@ class Fetcher:
             GivenUpError: the snapshot isn't wanted any more, or nothing has come for long.
         """
         if wanted:
+            free_bytes = await self._offload(disk.free_bytes)
             others = sum(other.left for other in self._running) * PIECE_BYTES
             size = sum(size for _, size in wanted.values())
-            DiskReserve(self._store.wal.segment_bytes).check(disk, "snapshot", size + others)
+            DiskReserve(self._store.wal.segment_bytes).check_free(free_bytes, "snapshot", size + others)
         transfer.expect({place: size for place, (_, size) in wanted.items()}, self._clock.monotonic_ns())
         self._running[transfer] = asyncio.Event()
         try:
@@ -143,10 +144,10 @@ class Fetcher:
                     if left[piece.file] % _SYNC_PIECES == 0:
                         await self._offload(file.sync)
                     if not left[piece.file]:
-                        files.pop(piece.file).close()
+                        await self._offload(files.pop(piece.file).close)
         finally:
             for file in files.values():
-                file.close()
+                await self._offload(file.close)
 
     async def _wait_pieces(self, transfer: Transfer) -> None:
         """Ask for pieces, and wait a short while until one has come."""

@@ -25,6 +25,9 @@ every local replica counts as damaged.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 
 import google_crc32c
 import msgspec
@@ -59,15 +62,15 @@ class ReplicasFile:
     """The file and its content.
 
     Attributes:
-        states: by partition, as they are on disk.
+        states: by partition, as they are on disk. High watermarks may be on their way there.
         log_id: of the log that new copies write to; empty before `use_log`.
         life: how often the store was started on this disk, or on earlier ones.
         is_new: there was no such file.
         has_newer_rules: whether some log here follows newer rules than the first ones; it stays so.
     """
 
-    def __init__(self, disk: Disk) -> None:
-        """Open the file; the first `save` makes it where there is none.
+    def __init__(self, disk: Disk, lock: AbstractContextManager[object] | None = None) -> None:
+        """Open the file; the first `save` makes it where there is none. Threads may write only if there is a `lock`.
 
         Raises:
             ReplicasFileError: the file is damaged.
@@ -76,6 +79,8 @@ class ReplicasFile:
         self._disk = disk
         self._file: File | None = None
         self._sequence = 0
+        self._writing = lock or nullcontext()
+        self._written = 0  # the sequence of the last write that has succeeded
         self.states: dict[int, DurableState] = {}
         self.log_id = b""
         self.life = 0
@@ -116,17 +121,26 @@ class ReplicasFile:
         if log_id != self.log_id:
             self._replace(self.states, log_id)
 
-    def begin_life(
-        self, life: int, states: dict[int, DurableState], *, has_newer_rules: bool = False
-    ) -> None:
+    def begin_life(self, life: int, states: dict[int, DurableState]) -> None:
         """Save the number of this start and the copies' states, in one write. See `save`."""
         before, self.life = self.life, life
-        self.has_newer_rules |= has_newer_rules
         try:
             self.save_all(states)
         except BaseException:
             self.life = before
             raise
+
+    def raise_watermarks(
+        self, states: dict[int, DurableState], *, has_newer_rules: bool
+    ) -> Callable[[], None]:
+        """Take states that differ in their high watermarks only, and raise `life`. Return the function that saves both.
+
+        Any thread may call that function. It raises DiskError, after which the process must end.
+        """
+        self.life += 1
+        self.has_newer_rules |= has_newer_rules
+        self.states = states
+        return self._prepare_write()
 
     def save(self, partition: int, state: DurableState | None) -> None:
         """Make a partition's state durable; None forgets it. A copy under another id than before is a new one.
@@ -161,6 +175,9 @@ class ReplicasFile:
             raise
 
     def _write(self) -> None:
+        self._prepare_write()()
+
+    def _prepare_write(self) -> Callable[[], None]:
         self._sequence += 1
         entries = [
             _ReplicaPromise(partition, self.states[partition], self._log_ids[partition])
@@ -169,11 +186,18 @@ class ReplicasFile:
         body = msgspec.msgpack.encode(_Body(self.log_id, self.life, entries))
         assert _HEAD.size + len(body) <= SLOT_BYTES, "there is room for every partition of a cluster"
         slot = _pack(_RULES_MAGIC if self.has_newer_rules else _MAGIC, self._sequence, body)
-        if self._file is None:
-            self._make(slot)
-            return
-        self._file.write_sync(0, [slot])
-        self._file.write_sync(SLOT_BYTES, [slot])
+        return partial(self._write_slots, self._sequence, slot)
+
+    def _write_slots(self, sequence: int, slot: bytes) -> None:
+        with self._writing:
+            if sequence <= self._written:
+                return  # a later write, which has all that this one has, came first; or the file is closed
+            if self._file is None:
+                self._make(slot)
+            else:
+                self._file.write_sync(0, [slot])
+                self._file.write_sync(SLOT_BYTES, [slot])
+            self._written = sequence
 
     def _make(self, slot: bytes) -> None:
         temporary = NAME + ".new"
@@ -187,9 +211,11 @@ class ReplicasFile:
 
     def close(self) -> None:
         """Close the file."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        with self._writing:
+            self._written = self._sequence
+            if self._file is not None:
+                self._file.close()
+                self._file = None
 
 
 def _pack(magic: bytes, sequence: int, body: bytes) -> bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tallymark_protocol.errors import BackpressureError, ErrorCode, ServerError, UnavailableError
 
 
@@ -49,3 +51,15 @@ class LogFailedError(ServerError):
 
 class LogVersionError(ServerError):
     """The log was written by another version, which this one can't read."""
+
+
+class WouldWaitError(Exception):
+    """Work on the event loop would have to wait for the disk, and has changed nothing.
+
+    Attributes:
+        wait: does the waiting. The caller runs it in a thread, and then does the work again.
+    """
+
+    def __init__(self, wait: Callable[[], None]) -> None:
+        super().__init__("a thread has to wait for the disk first")
+        self.wait = wait

@@ -3,8 +3,8 @@
 A segment gets its final name only when it is complete: it is filled with zeros under a temporary name, synced and renamed, and
 the folder is synced. Every file named `wal-*.seg` was therefore once complete, and the files were named in order.
 
-`prepare_ahead` is meant to run in its own thread; everything else is called under the log's lock. `take` waits for the disk only
-if that thread has fallen behind. Running out of space is not a failure: `full_reason` says why the log is full, until a later
+`prepare_ahead` is meant to run in its own thread; everything else is called under the log's lock. That thread also maps the segment,
+so readers on the loop open no file. `take` waits for the disk only if that thread has fallen behind. Running out of space is not a failure: `full_reason` says why the log is full, until a later
 attempt finds space.
 """
 
@@ -14,6 +14,7 @@ import threading
 from collections import OrderedDict, deque
 
 from tallymark_runtime.disk import Disk, DiskFullError, File, FileMissingError
+from tallymark_runtime.disk.mappings import release_pages
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.wal import kept_room
 from tallymark_store.wal.errors import LogFullError
@@ -27,7 +28,8 @@ from tallymark_store.wal.format import (
 )
 
 SEGMENTS_AHEAD = 1  # prepared beside the one in use
-MAPS_MAX = 64  # segments kept mapped for reading
+MAPS_MAX = 16_384  # segments that are mapped, the newest ones; Linux allows a process 65,530 mappings
+RESIDENT_MAX = 64  # segments whose pages stay in the process's memory after a read
 ZERO_BYTES = 1024 * 1024  # written at once
 
 
@@ -41,6 +43,9 @@ class SegmentStore:
 
     `log_bytes_max` bounds the sum of their sizes; None: the disk does. Control records may take the sum a little higher
     (`kept_room.overdraft_bytes`).
+
+    Attributes:
+        ready: the numbers of the prepared segments that aren't used yet, ascending; only to be read.
     """
 
     def __init__(
@@ -57,28 +62,28 @@ class SegmentStore:
         self._segment_bytes = segment_bytes
         self._log_bytes_max = log_bytes_max
         self._sizes: dict[int, int] = {}  # every segment file, in use or ready
-        self._ready: deque[int] = deque()  # prepared, unused, ascending
+        self.ready: deque[int] = deque()
         self._next = 0  # number of the next segment to be prepared
         self.full_reason = ""  # why the last preparation found no room; empty when there is room
         self._preparing = threading.Lock()  # held while a segment is prepared
-        self._maps: OrderedDict[int, ByteArray] = OrderedDict()
+        self._maps: dict[int, ByteArray] = {}  # by number, ascending
+        self._resident: OrderedDict[int, None] = (
+            OrderedDict()
+        )  # numbers of the maps that were read, the last one last
         self._maps_lock = threading.Lock()
 
     def adopt(self, sizes: dict[int, int], ready: list[int], next_segment: int) -> None:
         """Take over the files that recovery found; `ready` has the numbers of the empty ones."""
         self._sizes = dict(sizes)
-        self._ready = deque(sorted(ready))
+        self.ready = deque(sorted(ready))
         self._next = next_segment
+        for number in self.numbers()[-MAPS_MAX:]:
+            self._maps[number] = self._map_file(number)
 
     @property
     def total_bytes(self) -> int:
         """The sum of all segment files."""
         return sum(list(self._sizes.values()))
-
-    @property
-    def has_ready(self) -> bool:
-        """Whether the next segment is prepared."""
-        return bool(self._ready)
 
     def numbers(self) -> list[int]:
         """Return the numbers of all segment files."""
@@ -90,7 +95,7 @@ class SegmentStore:
         May be called in any thread. Raises DiskError when the disk fails otherwise.
         """
         with self._preparing:
-            while len(self._ready) < SEGMENTS_AHEAD:
+            while len(self.ready) < SEGMENTS_AHEAD:
                 if not self._prepare_next(self._next_bytes()):
                     return False
             self.full_reason = ""
@@ -106,12 +111,12 @@ class SegmentStore:
 
         Raises LogFullError when there is no room for one.
         """
-        if self._ready:
+        if self.ready:
             return
         if self.full_reason:
             raise LogFullError(self.full_reason)
         with self._preparing:
-            if not self._ready and not self._prepare_next(self._next_bytes()):
+            if not self.ready and not self._prepare_next(self._next_bytes()):
                 raise LogFullError(self.full_reason)
 
     def take(self, bytes_min: int, *, is_control: bool = False) -> tuple[int, int]:
@@ -119,17 +124,17 @@ class SegmentStore:
 
         Raises LogFullError, with nothing changed, when there is no room for one.
         """
-        if self._ready and self._sizes[self._ready[0]] >= bytes_min:
+        if self.ready and self._sizes[self.ready[0]] >= bytes_min:
             return self._pop()
-        if self.full_reason and not self._ready and not is_control:
+        if self.full_reason and not self.ready and not is_control:
             raise LogFullError(self.full_reason)
         with self._preparing:
-            if self._ready and self._sizes[self._ready[0]] >= bytes_min:
+            if self.ready and self._sizes[self.ready[0]] >= bytes_min:
                 return self._pop()
             size = max(self._segment_bytes, -(-bytes_min // kept_room.FILE_ALIGN) * kept_room.FILE_ALIGN)
-            if self._ready:
+            if self.ready:
                 # A larger segment takes the place, and the number, of the segment that is ready.
-                if not self._prepare(self._ready[0], size):
+                if not self._prepare(self.ready[0], size):
                     raise LogFullError(self.full_reason)
             elif not self._prepare_next(size) and not (is_control and self._overdraw(bytes_min)):
                 raise LogFullError(self.full_reason)
@@ -142,7 +147,7 @@ class SegmentStore:
     def _prepare_next(self, size: int, *, overdraft: int = 0) -> bool:
         if not self._prepare(self._next, size, overdraft=overdraft):
             return False
-        self._ready.append(self._next)
+        self.ready.append(self._next)
         self._next += 1
         return True
 
@@ -158,7 +163,7 @@ class SegmentStore:
         return is_made
 
     def _pop(self) -> tuple[int, int]:
-        number = self._ready.popleft()
+        number = self.ready.popleft()
         return number, self._sizes[number]
 
     def _prepare(self, number: int, size: int, *, overdraft: int = 0) -> bool:
@@ -177,6 +182,7 @@ class SegmentStore:
             file = self._disk.create(temporary)
             try:
                 self._fill(file, number, size)
+                view = file.map()
             finally:
                 file.close()
             self._disk.rename(temporary, segment_name(number))
@@ -188,7 +194,8 @@ class SegmentStore:
         self._sizes[number] = size
         self.full_reason = ""
         with self._maps_lock:
-            self._maps.pop(number, None)  # of the file that this one has replaced
+            self._maps[number] = view
+            self._maps.pop(number - MAPS_MAX, None)
         return True
 
     def _discard(self, name: str) -> None:
@@ -218,22 +225,29 @@ class SegmentStore:
         with self._maps_lock:
             view = self._maps.get(segment)
             if view is not None:
-                self._maps.move_to_end(segment)
-                return view
-            file = self._disk.open(segment_name(segment))
-            try:
-                view = self._maps[segment] = file.map()
-            finally:
-                file.close()
-            while len(self._maps) > MAPS_MAX:
-                self._maps.popitem(last=False)
-            return view
+                self._resident[segment] = None
+                self._resident.move_to_end(segment)
+                if len(self._resident) > RESIDENT_MAX:
+                    self._release(next(iter(self._resident)))
+        return self._map_file(segment) if view is None else view
 
-    def forget_maps_before(self, segment: int) -> None:
-        """Let the pages of older segments leave the process's memory, once the views that were handed out have gone."""
+    def _map_file(self, segment: int) -> ByteArray:
+        file = self.open(segment)
+        try:
+            return file.map()
+        finally:
+            file.close()
+
+    def release_before(self, segment: int) -> None:
+        """Let the pages of older segments leave the process's memory."""
         with self._maps_lock:
-            for number in [number for number in self._maps if number < segment]:
-                del self._maps[number]
+            for number in [number for number in self._resident if number < segment]:
+                self._release(number)
+
+    def _release(self, segment: int) -> None:
+        del self._resident[segment]
+        if segment in self._maps:
+            release_pages(self._maps[segment])
 
     def remove_before(self, floor: int) -> int:
         """Remove the segments below `floor`, which the caller no longer needs; return how many bytes that freed."""
@@ -242,7 +256,8 @@ class SegmentStore:
             if number >= floor:
                 break
             with self._maps_lock:
-                self._maps.pop(number, None)
+                view = self._maps.pop(number, None)
+            del view  # outside of the lock: the end of a mapping takes long
             self._disk.remove(segment_name(number))
             freed += self._sizes.pop(number)
         if freed:

@@ -8,8 +8,8 @@ called once, after which the log accepts no more records and the process must ex
 The preallocation thread prepares the next segment whenever a group starts a new segment, and every `ROOM_RETRY_S`, so a full log
 recovers by itself when space becomes available.
 
-With `syncs_small`, `wake` itself writes and syncs a small group in the caller's thread, as long as the disk is fast: two handoffs
-between threads take as long as such a sync.
+With `syncs_small`, `wake` itself writes and syncs a small group in the caller's thread, as long as the disk is fast and that
+thread has nobody else to serve: two handoffs between threads take as long as such a sync.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ class WalThreads:
             thread.start()
         self.wake()
 
-    def wake(self) -> None:
-        """Sync new records, or a marker. Call it once after a row of appends."""
-        if self._syncs_small and self._is_quick and self._syncing.acquire(blocking=False):
+    def wake(self, *, is_alone: bool = False) -> None:
+        """Sync new records, or a marker. Call it once after a row of appends. `is_alone`: the caller's thread may wait."""
+        if is_alone and self._syncs_small and self._is_quick and self._syncing.acquire(blocking=False):
             try:
                 group = self._wal.take_small_group(SMALL_BYTES_MAX)
                 if group is not None:

@@ -25,7 +25,13 @@ import google_crc32c
 import msgspec
 
 from tallymark_runtime.disk import BytesLike, Disk, DiskError, DiskFullError, File
-from tallymark_store.wal.errors import DamagedError, LogBusyError, LogFailedError, LogFullError
+from tallymark_store.wal.errors import (
+    DamagedError,
+    LogBusyError,
+    LogFailedError,
+    LogFullError,
+    WouldWaitError,
+)
 from tallymark_store.wal.format import (
     ENTRY_DAMAGED,
     FLAG_COMPLETE,
@@ -283,11 +289,12 @@ class WalWriter:
             return True
         return self._overwrites_take_room and not self._disk_has_room(RecordKind.EVENTS, self._wanted_bytes)
 
-    def check_room(self, payload_bytes: int) -> None:
+    def check_room(self, payload_bytes: int, *, may_wait: bool = True) -> None:
         """Raise LogFullError or LogBusyError if there is no room for new events with such a payload.
 
         A leader asks before it judges events. It is refused earlier than `append` refuses, so that followers have room
-        for the events that a leader has taken.
+        for the events that a leader has taken. Without `may_wait`, this raises WouldWaitError where `append` would wait
+        until the next segment is prepared.
         """
         if self.buffer_bytes and self.buffer_bytes + payload_bytes > self._buffer_bytes_max:
             raise self._busy()
@@ -302,6 +309,19 @@ class WalWriter:
                 left = left_by_new_events(self.segment_bytes)
                 if start + record_bytes(payload_bytes) + reserve + left > self._limit:
                     raise LogFullError(self.segments.full_reason)
+        elif not may_wait and not self.segments.ready:
+            reserve = marker_bytes(len(self.partitions) + MARKER_SLACK) + self._left_by[RecordKind.EVENTS]
+            if (
+                align(self._position) + GROUP_HEADER_BYTES + record_bytes(payload_bytes) + reserve
+                > self._limit
+            ):
+                raise WouldWaitError(self._prepare_or_fail)
+
+    def _prepare_or_fail(self) -> None:
+        try:
+            self.segments.prepare_ahead()
+        except DiskError as error:
+            self.fail(error)
 
     def _check_disk(self, kind: int, payload_bytes: int = 0) -> None:
         """Raise LogFullError if a record would not find room on the disk, or take room that is kept for others."""
@@ -345,7 +365,7 @@ class WalWriter:
         A new segment has room for `left` bytes more.
         """
         start = align(self._position)
-        if start + room > self._limit or (self._segment == self._left_segment and self.segments.has_ready):
+        if start + room > self._limit or (self._segment == self._left_segment and self.segments.ready):
             bytes_min = 2 * SEGMENT_HEADER_BYTES + room + left
             segment, segment_size = self.segments.take(bytes_min, is_control=is_control)
             self._segment, self._limit = segment, segment_size - SEGMENT_HEADER_BYTES

@@ -800,5 +800,5 @@ async def test_archived_segments_are_unmapped() -> None:
     while len(world.driver.wal.segments.numbers()) < 4:
         world.send(500)
     await world.archiver.take_due()
-    assert list(world.driver.wal.segments._maps) == [world.driver.wal.synced_end.segment]
+    assert list(world.driver.wal.segments._resident) == [world.driver.wal.synced_end.segment]
     world.check()

@@ -49,7 +49,7 @@ def test_the_file_tells_earlier_releases_of_newer_rules() -> None:
 
     file.begin_life(2, {3: OLD})
     assert (magics(), ReplicasFile(disk).has_newer_rules) == ({b"TMREPLC1"}, False)
-    file.begin_life(3, {3: OLD}, has_newer_rules=True)
+    file.raise_watermarks({3: OLD}, has_newer_rules=True)()
     again = ReplicasFile(disk)
     assert (again.has_newer_rules, again.life, again.states) == (True, 3, {3: OLD})
     again.begin_life(4, {3: NEW})
@@ -156,3 +156,14 @@ def test_a_copy_belongs_to_the_log_in_which_it_began() -> None:
     with pytest.raises(DiskError):
         file.save(4, DurableState("fresh", 6, "one", 0))
     assert file.is_lost(4)
+
+
+def test_watermarks_that_a_thread_writes_late_undo_no_promise():
+    disk = MemoryDisk()
+    file = ReplicasFile(disk)
+    file.save(3, OLD)
+    write = file.raise_watermarks({3: OLD}, has_newer_rules=False)
+    file.save(3, NEW)
+    write()
+    again = ReplicasFile(disk)
+    assert (again.states, again.life) == ({3: NEW}, 1)

@@ -22,6 +22,7 @@ from tallymark_store.wal import (
     open_wal,
     threads,
 )
+from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.format import segment_name
 from tallymark_store.wal.threads import QUICK_SYNC_NS, SMALL_BYTES_MAX
 
@@ -672,14 +673,14 @@ def test_a_small_group_is_synced_where_it_was_appended():
     )
     here = threading.get_ident()
     put(wal, 1, b"alone")
-    threads.wake()
+    threads.wake(is_alone=True)
     assert synced == [(here, {1: 1})]
     put(wal, 1, b"two")
     put(wal, 2, b"together")
-    threads.wake()
+    threads.wake(is_alone=True)
     assert synced[1:] == [(here, {1: 2, 2: 1})]
     put(wal, 1, bytes(SMALL_BYTES_MAX))
-    threads.wake()
+    threads.wake(is_alone=True)
     assert len(synced) == 2
     threads.start()
     threads.close()
@@ -687,6 +688,36 @@ def test_a_small_group_is_synced_where_it_was_appended():
     assert synced[2][1] == {1: 3}
     assert failures == []
     assert wal.idle
+
+
+def test_a_small_group_is_left_to_the_thread_while_others_are_served():
+    wal, _ = reopen(MemoryDisk())
+    syncing = []
+    threads = WalThreads(
+        wal,
+        on_synced=lambda _: syncing.append(threading.get_ident()),
+        on_failed=syncing.append,
+        syncs_small=True,
+    )
+    put(wal, 1, b"in company")
+    threads.wake()
+    assert syncing == []
+    threads.start()
+    threads.close()
+    assert syncing
+    assert threading.get_ident() not in syncing
+
+
+def test_new_events_leave_the_wait_for_the_next_segment_to_a_thread():
+    """The thread that prepares segments has fallen behind."""
+    wal, _ = reopen(MemoryDisk())
+    put(wal, 1, b"begins the segment")
+    wal.check_room(100, may_wait=False)
+    with pytest.raises(WouldWaitError) as raised:
+        wal.check_room(wal.segment_bytes, may_wait=False)
+    assert not wal.segments.ready
+    raised.value.wait()
+    wal.check_room(wal.segment_bytes, may_wait=False)
 
 
 def test_a_slow_disk_is_left_to_the_thread(monkeypatch):
@@ -705,7 +736,7 @@ def test_a_slow_disk_is_left_to_the_thread(monkeypatch):
     )
     for payload in (b"first", b"second"):
         put(wal, 1, payload)
-        threads.wake()
+        threads.wake(is_alone=True)
     assert syncing == [threading.get_ident()]
     threads.start()
     threads.close()
@@ -731,7 +762,7 @@ def test_groups_are_reported_in_order_whichever_thread_syncs_them():
     threads.start()
     assert is_reporting.wait(30)
     put(wal, 1, b"alone")
-    threads.wake()
+    threads.wake(is_alone=True)
     may_go_on.set()
     threads.close()
     assert reported == [{1: 1}, {1: 2}, {}], "the last group is the marker"
@@ -745,7 +776,7 @@ def test_a_lone_record_that_cannot_be_synced_ends_the_log():
     threads = WalThreads(wal, on_synced=synced.append, on_failed=failures.append, syncs_small=True)
     disk.fail_next("sync", name=segment_name(0))
     put(wal, 1, b"a")
-    threads.wake()
+    threads.wake(is_alone=True)
     assert synced == []
     assert len(failures) == 1
     assert wal.failed

@@ -35,9 +35,10 @@ import numpy.typing as npt
 
 from tallymark_core.library import core
 from tallymark_runtime.disk import Disk, File, FileMissingError
-from tallymark_runtime.disk.mappings import expect_random_reads, load_pages
+from tallymark_runtime.disk.mappings import expect_random_reads
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_runtime.system import system_calls
+from tallymark_store.wal.pages import Pages
 
 ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("offset", "<i8")])
 """One remembered event id, as checkpoints carry it."""
@@ -118,6 +119,21 @@ class IdFile:
         """The first key lo of each block."""
         return self._fences
 
+    def list_pages(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64, pages: Pages) -> bool:
+        """Add the blocks that `judge` would read to `pages`, without reading the file. Return whether there are any."""
+        blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
+        if len(blocks):
+            pages.add(self._entries, blocks * PAGE_BYTES, (blocks + 1) * PAGE_BYTES)
+        return len(blocks) > 0
+
+    def _blocks_of(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
+        """Write the places of the wanted keys that pass the filter to `chosen`, and return the first block of each."""
+        many = core.pass_id_filter(self._bits, len(self._bits), keys_lo, keys_hi, wants, len(wants), chosen)
+        blocks = np.empty(many, dtype=np.int64)
+        if many:
+            core.locate_ids(self._fences, len(self._fences), keys_lo, chosen, many, blocks)
+        return blocks
+
     def judge(
         self,
         keys_lo: U64,
@@ -137,15 +153,11 @@ class IdFile:
         Raises:
             IdFileError: a block is damaged; some of the events may have been judged.
         """
-        many = core.pass_id_filter(self._bits, len(self._bits), keys_lo, keys_hi, wants, len(wants), chosen)
+        blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
+        many = len(blocks)
         if not many:
             return
-        blocks = np.empty(many, dtype=np.int64)
-        core.locate_ids(self._fences, len(self._fences), keys_lo, chosen, many, blocks)
-        unread = np.unique(blocks[self._verified[blocks] == 0]).tolist()
-        if len(unread) > 1:
-            load_pages(self._entries.reshape(len(self._fences), -1)[block] for block in unread)
-        for block in unread:
+        for block in blocks[self._verified[blocks] == 0].tolist():
             self.verify(block, block + 1)
         unverified = np.empty(1, dtype=np.int64)
         done = 0

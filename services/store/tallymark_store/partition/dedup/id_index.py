@@ -38,6 +38,7 @@ from tallymark_core.library import Structure, core
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, IdFile
 from tallymark_store.partition.dedup.shard_arena import ShardArena, TableFullError
 from tallymark_store.wal import PartitionIndex
+from tallymark_store.wal.pages import PageCheck, Pages
 
 LOOK_UP_AND_REMEMBER = 1
 """`wants` of an event in `DedupIndex.judge` that will be stored unless its id is known."""
@@ -144,6 +145,7 @@ class DedupIndex:
         floor_offset: int,
         verdict: U8,
         original: I64,
+        check: PageCheck | None = None,
     ) -> U64:
         """Look up and remember the ids of one batch, in order; event i has offset `base_offset + i`.
 
@@ -162,6 +164,7 @@ class DedupIndex:
             TableFullError: the reserved range is exhausted; nothing of the batch is remembered, but
                 `verdict` and `original` may have been written.
             IdFileError: a file is damaged; the same holds for the batch.
+            WouldWaitError: of `check`, which gets the blocks that would be read from files; nothing has changed.
         """
         assert floor_offset >= self._keep_offset, "a floor below what has been swept"
         assert base_offset >= floor_offset
@@ -175,9 +178,13 @@ class DedupIndex:
             # All live entries of a key agree, so the table needs not look up an id that a file has.
             wants = wants.copy()
             chosen = np.empty(n, dtype=np.int64)
-            for file in self._files:
-                if file.end > floor_offset:
-                    file.judge(keys_lo, keys_hi, fingerprints, wants, floor_offset, verdict, original, chosen)
+            files = [file for file in self._files if file.end > floor_offset]
+            if check is not None:
+                pages = Pages()
+                files = [file for file in files if file.list_pages(keys_lo, keys_hi, wants, chosen, pages)]
+                check(pages)
+            for file in files:
+                file.judge(keys_lo, keys_hi, fingerprints, wants, floor_offset, verdict, original, chosen)
         arena = self._arena
         done = 0
         while True:
