@@ -11,7 +11,7 @@ import contextvars
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -33,9 +33,12 @@ from tallymark_protocol.messages import (
     EventRecord,
     EventsResult,
     StoreEvents,
+    StoreTotals,
+    TotalsResult,
 )
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.access import Right, hide_others
 from tallymark_protocol.values.identifiers import check_account_id, encode_event_id, partition_of
@@ -59,6 +62,16 @@ _REPEATED_NS: Final = (
     7 * DAY_NS
 )  # for which a repeated grant stores the entry that its first attempt has left out
 _OTHER_KEY: Final = "(another key)"
+
+
+class _Search(NamedTuple):
+    """Where the events lie that may be wanted entries."""
+
+    places: list[tuple[int, int | None]]  # each a partition, and an account or all
+    end_ns: int = TIME_END_NS  # no event is timed at it or later
+    # The only place has so many events below an offset; None: that isn't known.
+    event_count: int | None = None
+    as_of: int = 0
 
 
 class AuditLog:
@@ -271,7 +284,8 @@ class AuditLog:
         """Read ever earlier ranges of time, until a page is full or half the call's time is over. Return the start of the last range."""
         loop, width_ns = asyncio.get_running_loop(), _WINDOW_NS
         until_s = (loop.time() + call_deadline()) / 2
-        end_ns = self._clock.now_ns() + limits.TIME_FUTURE_NS_MAX
+        search, seen = await self._search_for(call.account_id), 0
+        end_ns = min(self._clock.now_ns() + limits.TIME_FUTURE_NS_MAX, search.end_ns)
         first_end_ns = end_ns = end_ns if call.before is None else max(min(call.before[0] + 1, end_ns), 0)
         while (
             end_ns > 0
@@ -279,25 +293,31 @@ class AuditLog:
             and (end_ns >= first_end_ns - 1 or loop.time() < until_s)
         ):
             start_ns = max(end_ns - width_ns, 0)
-            pages = await asyncio.gather(
-                *(self._read(one, start_ns, end_ns) for one in self._questions(call.account_id))
-            )
+            pages = await asyncio.gather(*(self._read(one, start_ns, end_ns) for one in search.places))
             if width_ns > 1 and any(page.next_offset is not None for page in pages):
                 width_ns = max((end_ns - start_ns) // _WIDER, 1)
                 continue
             take(filter(None, (audit.entry_in(event.properties) for page in pages for event in page.events)))
+            seen += sum(event.offset < search.as_of for page in pages for event in page.events)
+            if seen == search.event_count:
+                return 0
             is_sparse = all(len(page.events) < _WINDOW_EVENTS // _WIDER for page in pages)
             end_ns, width_ns = start_ns, width_ns * (_WIDER if is_sparse else 1)
         return end_ns
 
-    def _questions(self, account: int | None) -> list[tuple[int, int | None]]:
-        """Return the partitions and accounts whose events may be entries of an account; for None, of any."""
+    async def _search_for(self, account: int | None) -> _Search:
+        """Return where an account's entries lie; for None, anybody's. Its lifetime total saves reading the times without any."""
         if account is None:
-            return [(partition, None) for partition in range(self._partition_count)]
-        return [
-            (partition_of(one, self._partition_count), one)
-            for one in dict.fromkeys((account, audit.NO_ACCOUNT))
-        ]
+            return _Search([(partition, None) for partition in range(self._partition_count)])
+        if await self._coordinator.get(erasure_key(account)) is not None:
+            accounts = dict.fromkeys((account, audit.NO_ACCOUNT))
+            return _Search([(partition_of(one, self._partition_count), one) for one in accounts])
+        partition = partition_of(account, self._partition_count)
+        question = StoreTotals(partition, audit.AUDIT_CODE, account, [(0, TIME_END_NS)])
+        found: TotalsResult = await self._accounts.ask_leader(partition, question, TotalsResult)
+        stats = found.rows[0].stats
+        end_ns = 0 if stats.last_event_at is None else stats.last_event_at + limits.TIME_FUTURE_NS_MAX + 1
+        return _Search([(partition, account)], end_ns, stats.count, found.as_of)
 
     async def _read(self, where: tuple[int, int | None], start_ns: int, end_ns: int) -> EventsResult:
         question = StoreEvents(*where, audit.AUDIT_CODE, start_ns, end_ns, limit=_WINDOW_EVENTS)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import datetime as dt
 
+import msgspec
 import pytest
 
 from tallymark import (
@@ -21,9 +22,11 @@ from tallymark import (
     PeriodType,
     Plan,
 )
+from tallymark_ingest.audit_log import AuditLog
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.messages import AdjustmentList, AdjustmentsPage, View
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_store.calls.bills import shedding
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections import adjustment_lists
@@ -128,6 +131,13 @@ async def test_what_rules_12_kept_in_memory_is_shed_and_answered_alike(tmp_path,
             await correct_and_settle(site)
             before = await site.bills(1, 2, 3), await site.adjustments()
             assert (len(site.fold.bills.closed.pages), site.fold.month_records.pending_bytes) == (3, 0)
+            # A replica of the earlier release has these fields in its digest.
+            fields = msgspec.msgpack.decode(site.fold.bills.encoded())
+            assert [[*fields], [*fields["closed"]], [*fields["marks"]]] == [
+                ["closed", "marks", "details", "settled", "levels"],
+                ["pages", "entries", "closings"],
+                ["until_ns", "accounts", "of_all", "loads"],
+            ]
     for _ in range(2):
         async with running(tmp_path) as site:
             while True:
@@ -168,8 +178,8 @@ async def test_an_erasure_leaves_the_same_in_files_as_in_memory(tmp_path, monkey
 async def test_an_adjustment_in_a_file_is_settled_once_and_counts_in_later_reviews(site, monkeypatch):
     client = site.client
     await correct_and_settle(site)
-    await site.checkpoint()
     by_bill, by_note, _, still_open = await site.adjustments()
+    await site.checkpoint()
     with monkeypatch.context() as patch:
         patch.setattr(MonthFile, "read", None)
         assert await client.adjustments.list("calls") == [still_open]
@@ -263,3 +273,32 @@ async def test_memory_stays_the_same_while_single_accounts_are_closed(site):
     assert (await site.client.close_bills("2027-03", account=1)).closed_before == 1
     with pytest.raises(InvalidRequestError, match="closed bill until 2027-07-01"):
         await site.client.accounts.set_billing(1, day=9, time_zone="UTC", since="2027-02-09")
+
+
+async def test_an_accounts_audit_entries_are_sought_only_in_their_own_times(site, monkeypatch):
+    client, ranges, original = site.client, [], AuditLog._read
+
+    async def read(self, where, start_ns, end_ns):
+        ranges.append((where[1], end_ns - start_ns))
+        return await original(self, where, start_ns, end_ns)
+
+    for account, day in ((1, 3), (2, 3), (2, 4)):
+        await client.accounts.set_billing(account, day=day, time_zone="UTC")
+        await client.advance_clock(months=6)
+    monkeypatch.setattr(AuditLog, "_read", read)
+    assert [len([one async for one in client.operations.list(account=own)]) for own in (1, 2, 3)] == [1, 2, 0]
+    assert {account for account, _ in ranges} == {1, 2}
+    assert sum(length_ns for account, length_ns in ranges if account == 1) < DAY_NS
+
+
+@pytest.mark.long
+async def test_a_list_that_finds_a_damaged_file_has_it_written_again(site, monkeypatch):
+    def read(file, _):
+        raise file._damaged()
+
+    await correct_and_settle(site)
+    before, fold = await site.adjustments(), site.fold
+    await site.checkpoint()
+    monkeypatch.setattr(MonthFile, "read", read)
+    assert await site.adjustments() == before
+    assert site.fold is not fold

@@ -42,6 +42,7 @@ from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
+from tallymark_store.fold.month_files import MonthFileDamagedError
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.wal import DamagedError
 
@@ -129,7 +130,7 @@ class Calls:
         if isinstance(call, StoreWithdraw):
             return await self._withdrawals.answer(call)
         if isinstance(call, StoreCorrections):
-            return await self._corrections.answer(call)
+            return await self._correction(call)
         if isinstance(call, StoreStatus):
             return await self._status.status()
         if isinstance(call, StoreDigest):
@@ -164,6 +165,14 @@ class Calls:
                 source = partition.log_end
         await store.wait_committed(partition, partition.log_end, generation)
         return SourcesKnown(store.catalog.revision, first, source)
+
+    async def _correction(self, call: StoreCorrections) -> Message:
+        try:
+            return await self._corrections.answer(call)
+        except MonthFileDamagedError as error:
+            if (partition := self._store.partitions.get(error.partition)) is not None:
+                refuse_damaged(self._store, partition, error)
+            raise
 
     async def _tail(self, call: StoreTail, caller: Hashable) -> Message:
         try:
