@@ -120,7 +120,7 @@ class SpillMerger:
             DiskError: the disk refuses; the files that were finished stay.
             UnavailableError: the copy was discarded meanwhile, or a file is damaged.
         """
-        state = partition.fold.state
+        state, alerts = partition.fold.state, partition.fold.alerts
         if unsorted := state.spilled.unsorted:
             async with self._writer.cells_by_month(partition, unsorted) as written:
                 state.replace_files(unsorted, *written)
@@ -129,7 +129,9 @@ class SpillMerger:
         for key, files in state.spilled.by_month().items():
             if cell_months.is_old(key, cut) and (old := settling(files)):
                 await self._join_cells(partition, old)
-        for month in _by_month(partition.fold.alerts.files.files):
+        await partition.hold.wait()
+        alerts.files.remove_below(alerts.first)
+        for month in _by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
             if len(month) > 1 and is_small and month[0].month < cut[Cut.PERIODS_UNTIL]:
                 await self._join_alerts(partition, month)

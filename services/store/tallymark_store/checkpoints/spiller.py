@@ -186,7 +186,7 @@ class Spilling:
 
         async def shed(partition: Partition) -> None:
             number, fold = partition.partition, partition.fold
-            if fold.rules.version < rules.AGES or (number in self._aged and not fold.state.has_dropped):
+            if fold.rules.version < rules.AGES or (number in self._aged and not _has_dropped(fold)):
                 return
             before = fold.state.spilled.names, fold.alerts.files.names
             await self._shed(partition, cut)
@@ -346,6 +346,12 @@ class Spilling:
             fold.alerts.forget(file)
         self.spilled_alerts += count
         return True
+
+
+def _has_dropped(fold: Fold) -> bool:
+    """Return whether files wait to be removed, or written again, for retention."""
+    files = fold.alerts.files.files
+    return fold.state.has_dropped or (bool(files) and files[0].end <= fold.alerts.first)
 
 
 def hot_alerts(budget_bytes: int, partitions: int) -> int:

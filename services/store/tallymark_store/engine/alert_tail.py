@@ -207,7 +207,7 @@ class _News(NamedTuple):
 def _news(partition: Partition, position: int) -> _News:
     fold = partition.fold
     positions, count = fold.alerts.positions, fold.alerts.count
-    number = positions.number(position)
+    number = max(positions.number(position), fold.alerts.first)
     if number > count:  # the caller is ahead
         return _News(partition, position, position, number, 0)
     end = positions.run_end(number, count)

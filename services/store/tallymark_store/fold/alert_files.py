@@ -47,6 +47,7 @@ class AlertFile:
         start: the position of its first record.
         end: the position behind its last record.
         memory_bytes: the memory that its sums take.
+        first_ns: the append time of its first record.
         last_ns: the append time of its last record.
         month: the start of the UTC month of that time.
     """
@@ -58,7 +59,7 @@ class AlertFile:
             SpilledFileError: the file is damaged, or belongs to another version or partition.
         """
         head = data if read is None else read(0, _HEADER.size)
-        start, count, _, last_ns, sums_crc, _, _ = _HEADER.unpack(name, head, partition)
+        start, count, first_ns, last_ns, sums_crc, _, _ = _HEADER.unpack(name, head, partition)
         sums_at = _HEADER.size + ALERT_BYTES * count
         if start < 0 or count < 1 or len(data) != sums_at + 4 * _sum_count(count):
             raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
@@ -68,6 +69,7 @@ class AlertFile:
         self.name = name
         self.start: int = start
         self.end: int = start + count
+        self.first_ns: int = first_ns
         self.last_ns: int = last_ns
         self.month = month_start(last_ns)
         self.memory_bytes = len(sums)
@@ -115,15 +117,15 @@ class AlertFiles:
         end: the position behind the last record in a file, which is that of the first record in memory.
     """
 
-    def __init__(self, partition: int, files: Sequence[AlertFile] = ()) -> None:
-        """Take a partition's files.
+    def __init__(self, partition: int, files: Sequence[AlertFile] = (), start: int = 0) -> None:
+        """Take a partition's files, which have the records from `start` on: retention has deleted the others.
 
         Raises:
             SpilledFileError: the files don't begin with the first record, or don't follow each other.
         """
         self.partition = partition
         self.files = list(files)
-        self.end = 0
+        self.end = start
         for file in self.files:
             if file.start != self.end:
                 raise SpilledFileError(f"file {file.name} begins at position {file.start}, not {self.end}")
@@ -152,6 +154,10 @@ class AlertFiles:
         assert (new.start, new.end) == (old[0].start, old[-1].end)
         self.files[at : at + len(old)] = [new]
 
+    def remove_below(self, position: int) -> None:
+        """Give up the files that have no record from a position on."""
+        self.files = [file for file in self.files if file.end > position]
+
     def rows(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
         """Yield the records of [start, end) that are in files, in pieces, each with the position of its first record.
 
@@ -171,6 +177,8 @@ class AlertFiles:
         for file in self.files:
             if file.last_ns < time_ns:
                 continue
+            if file.first_ns >= time_ns:
+                return file.start
             low, high = file.start, file.end - 1  # the last record is late enough
             while low < high:
                 middle = (low + high) // 2

@@ -53,14 +53,21 @@ class AlertRecords:
     Attributes:
         files: the files of the records before those in memory.
         positions: the positions of all records.
+        first: the number of the first record that retention has kept. Files and memory may still have earlier records.
     """
 
     def __init__(
-        self, state: FoldState, schemas: SchemaTable, files: AlertFiles, positions: AlertPositions
+        self,
+        state: FoldState,
+        schemas: SchemaTable,
+        files: AlertFiles,
+        positions: AlertPositions,
+        first: int = 0,
     ) -> None:
         """Take the records in memory, which the core writes into `state`, and those in files."""
         self.files = files
         self.positions = positions
+        self.first = first
         self._state = state
         self._schemas = schemas
         state.counters[Counters.ALERT_BASE] = files.end
@@ -89,6 +96,14 @@ class AlertRecords:
         """Return the oldest records in memory, for a file. Folding doesn't change them."""
         assert 0 < count <= len(self._table), "these records are in memory"
         return self._table[:count]
+
+    def drop_before(self, time_ns: int) -> None:
+        """Delete the records raised before an instant. Call it while the fold applies a record. Raises DamagedError.
+
+        A file is read only if it has records on both sides of the instant. The files go when months are next spilled by age.
+        """
+        assert not self._state.held, HELD
+        self.first = self.at_time(time_ns)
 
     def oldest_month(self, until_ns: int) -> int:
         """Return how many records in memory are of the oldest one's UTC month, if that has ended by a month's start."""
@@ -139,7 +154,7 @@ class AlertRecords:
         Raises:
             DamagedError: a file is damaged.
         """
-        start = max(start, 0)
+        start = max(start, self.first)
         end = min(end, self.count)
         limit = max(limit, 0)
         if account is None and slot is None and choice is None:
@@ -211,9 +226,11 @@ class AlertRecords:
         base = self.files.end
         number = self.files.at_time(time_ns)
         if number < base:
-            return number
+            return max(number, self.first)
         times = self._table[:, Alert.APPEND_NS]
-        return base + bisect_left(range(len(times)), time_ns, key=lambda row: int(times[row]))
+        return max(
+            base + bisect_left(range(len(times)), time_ns, key=lambda row: int(times[row])), self.first
+        )
 
     def _alert(self, number: int, row: list[int], data: bytes) -> AlertRecord:
         slot, index = row[Alert.METRIC] & 0xFFFFFFFF, row[Alert.METRIC] >> 32

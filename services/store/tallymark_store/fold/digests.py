@@ -20,11 +20,14 @@ Ints = npt.NDArray[np.int64]
 
 def digest_of(fold: Fold) -> int:
     """Return a 64-bit digest of the logical state: equal on replicas that applied the same log up to one offset."""
-    total = _part_digest(fold, fold.state.arrays) + fold.month_records.digest()
+    without_alerts = fold.state.counters.copy()
+    without_alerts[Counters.ALERTS] = 0
+    total = _part_digest(fold, fold.state.arrays.replace(counters=without_alerts)) + fold.alerts.first
+    total += fold.month_records.digest()
     for copy in spilled_copies(fold):
         total += _part_digest(fold, copy)
     counters: Ints = np.zeros(Counters.WORDS, dtype=np.int64)
-    for position, rows in fold.alerts.parts(0, fold.alerts.files.end):
+    for position, rows in fold.alerts.parts(fold.alerts.first, fold.alerts.count):
         counters[[Counters.ALERT_BASE, Counters.ALERTS]] = position, len(rows)
         copy = fold.state.arrays.replace(alerts=np.array(rows), counters=counters)
         total += _part_digest(fold, copy)

@@ -69,7 +69,7 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
     is_whole = (
         not fold.state.counters[Counters.FREE_CELLS]
         and not fold.state.spilled.files
-        and not fold.alerts.files.files
+        and not fold.alerts.files.end
     )
     spilled_cells, spilled_members = fold.state.counters[
         [Counters.SPILLED, Counters.SPILLED_MEMBERS]
@@ -83,6 +83,8 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         rules["corrections"] = corrections
     if bills := fold.bills.encoded():
         rules["bills"] = bills
+    if fold.alerts.first:
+        rules["first_alert"] = msgspec.msgpack.encode(fold.alerts.first)
     if len(fold.state.floors):
         rules["cell_floors"] = msgspec.msgpack.encode((fold.state.floors.tolist(), fold.state.has_dropped))
     if fold.erased.end:
@@ -142,8 +144,14 @@ def restore_fold(
         has_files = meta[0] == SPILLED_VERSION
         if has_files and meta[3] and not spilled:
             raise ValueError("the snapshot's files of cells are missing")
-        filed = AlertFiles(partition, alert_files)
-        if filed.end != (meta[5] if has_files else 0):
+        first_alert = msgspec.msgpack.decode(bytes(parts.get("first_alert", b"\0")), type=int)
+        filed_end = meta[5] if has_files else 0
+        if not 0 <= first_alert <= filed_end + tables[3].shape[0]:
+            raise ValueError(f"the snapshot's first alert record is number {first_alert}")
+        filed = AlertFiles(
+            partition, alert_files, min(first_alert, alert_files[0].start if alert_files else filed_end)
+        )
+        if filed.end != filed_end:
             raise ValueError(f"the snapshot's files of alert records end at position {filed.end}")
         if meta[1] != partition:
             raise ValueError(f"the snapshot has version and partition {meta[:2]}")
@@ -170,7 +178,7 @@ def restore_fold(
     counts = (meta[3], meta[4]) if has_files else None
     saved = SavedTables(tables, counts, schemas.count, dimensions.combo_count, floors, has_dropped)
     state = FoldState(SpilledFiles(partition, spilled), seed=hash_seed, saved=saved)
-    alerts = AlertRecords(state, schemas, filed, positions)
+    alerts = AlertRecords(state, schemas, filed, positions, first_alert)
     content = FoldContent(
         meta[2],
         rules,

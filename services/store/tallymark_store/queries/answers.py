@@ -488,7 +488,7 @@ class Reads:
             # The next position stays before alerts that were raised later: the next call may ask for them.
             end = fold.alerts.at_time(request.end_ns)
         positions = fold.alerts.positions
-        start = positions.number(request.from_position)
+        start = max(positions.number(request.from_position), fold.alerts.first)
         if request.start_ns > 0:
             start = max(start, fold.alerts.at_time(request.start_ns))
         if request.newest:

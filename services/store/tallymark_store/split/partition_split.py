@@ -287,5 +287,6 @@ class PartitionSplit:
             "fold_meta": meta_of(number, fold.applied, rules, (*share.spilled, filed_alerts), is_whole=False),
             "fold_rules": encode_rules(rules),
             "alerts": alerts,
+            "first_alert": snapshot.get("first_alert") if number == fold.partition else None,
             "alert_positions": msgspec.msgpack.encode(positions.starts),
         }

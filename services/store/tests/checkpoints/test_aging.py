@@ -17,6 +17,7 @@ from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, P
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, checkpointer, spill_writer, spiller
 from tallymark_store.checkpoints.spilled_files import settling, write_cells
+from tallymark_store.engine.alert_tail import _news
 from tallymark_store.fold import Fold, cell_months, cold_units
 from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.billings import OWN_MONTH
@@ -315,6 +316,29 @@ def test_cells_that_are_deleted_while_their_file_is_written_stay_deleted(
     drop_cells(plain.fold.state, plain.fold.schemas, cutoffs)
     assert digest_of(years.fold) == digest_of(plain.fold)
     assert years.fold.state.cell_count == plain.fold.state.cell_count
+
+
+@pytest.mark.parametrize("kept_month", [1, pytest.param(3, marks=pytest.mark.ci)])
+def test_replicas_delete_the_same_alert_records(kept_month: int) -> None:
+    """Whole files go, numbers stay, and a subscriber at a deleted position goes on with the first kept record."""
+    plain, years = lived(3), lived(3)
+    years.age(6)
+    count = years.fold.alerts.count
+    kept = [one for one in years.fold.alerts.at(range(count)) if one.triggered_at_ns >= start_of(kept_month)]
+    for one in (plain, years):
+        one.fold.alerts.drop_before(start_of(kept_month))
+        one.fold.alerts.drop_before(start_of(0))
+    assert digest_of(years.fold) == digest_of(plain.fold) != digest_of(lived(3).fold)
+    years.age()
+    assert len(years.fold.alerts.files.files) == 3 - kept_month
+    for one in (plain, years):
+        one.checkpoint(0)
+        one.crash()
+        alerts = one.fold.alerts
+        assert (alerts.count, alerts.at(alerts.find(0, count))) == (count, kept)
+        assert alerts.at_time(0) == _news(one.partitions[0], 0).start == count - len(kept)
+        one.use(7)
+    assert digest_of(years.fold) == digest_of(plain.fold)
 
 
 # ---------------------------------------------------------------- running stores

@@ -35,6 +35,8 @@ LONG_MS = 20_000
 class Records:
     """A partition with this number of alert records. Numbers stand for the records."""
 
+    first = 0
+
     def __init__(self, partition: int, count: int = 0) -> None:
         self.partition = partition
         self.fold = self.alerts = self
