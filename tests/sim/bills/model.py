@@ -19,7 +19,6 @@ COPY = "copy"  # counts the events of `sum` that are in no load
 METRICS = ("count", "sum", "max", "min", "latest", "average", "count_unique", "time_sum", "time_average")
 DEFAULT_PLAN = "free"
 BASE, SECOND_PRODUCT = "", "voice"  # groups of base plans
-_HORIZON = 260 * DAY  # after the feature's creation; timelines end there
 
 
 @dataclass
@@ -59,9 +58,9 @@ class Move:
 
 @dataclass
 class Facts:
-    """What is known of two accounts, of which the second may be joined into the first."""
+    """What is known of one account, or of two, of which the second may be joined into the first."""
 
-    accounts: tuple[str, str]
+    accounts: tuple[str, ...]
     rates: list[
         tuple[dt.datetime, dict[str, int]]
     ]  # from an instant on; the first entry is the feature's creation
@@ -73,6 +72,7 @@ class Facts:
     final_amounts: list[int] = field(default_factory=list)  # of moved grants: none follows an erased account
     subscriptions: dict[tuple[str, str], list[Fact]] = field(default_factory=dict)  # by account and group
     default: int = 0  # the monthly amount of the default plan, from the feature's creation on; 0: none
+    lasts: dt.timedelta = 260 * DAY  # from the feature's creation to the end of the timelines
     _timelines: dict[tuple[object, ...], list[Phase]] = field(default_factory=dict)
 
     def months(self, account: str) -> Months:
@@ -97,7 +97,7 @@ class Facts:
         for (own, group), facts in self.subscriptions.items():
             if own == account:
                 if (key := (account, group, len(facts), *months.anchors)) not in self._timelines:
-                    self._timelines[key] = timeline_of(facts, months, self.rates[0][0] + _HORIZON)
+                    self._timelines[key] = timeline_of(facts, months, self.rates[0][0] + self.lasts)
                 found[group] = self._timelines[key]
         return found
 

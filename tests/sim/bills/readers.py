@@ -17,7 +17,10 @@ from tallymark_api.requests.route import ApiContext, Call
 from tallymark_api.routes import bills as bill_routes
 from tallymark_documents import exports
 from tallymark_documents.periods import RangeParams, period_of
+from tallymark_protocol.periods.instants import from_ns
 
+from ..world.loop import SimulationError
+from .histories import done
 from .model import FEATURE
 
 Key = tuple[str, str, dt.datetime]
@@ -50,6 +53,39 @@ def of_bills(bills: Sequence[Bill], *, with_adjustments: bool = True) -> Figures
             )
             found.add(account, "included", one.change.period.end, one.included)
     return found
+
+
+async def all_adjustments(client: AsyncClient, metrics: Sequence[str]) -> list[tuple[str, Any]]:
+    """Return the adjustments of some metrics and of the feature as the server has them, each with its subject."""
+    codes = {code: code for code in metrics} | {f"tallymark.overage.{FEATURE}": "over"}
+    return [
+        (subject, one)
+        for code, subject in codes.items()
+        for one in await done(client.adjustments._lines, code, None, None)
+    ]
+
+
+def add_adjustment(figures: Figures, subject: str, one: Any, sign: int = 1) -> None:
+    """Add an adjustment as the server has it."""
+    before, after, included = (
+        int.from_bytes(value or b"", "little", signed=True)
+        for value in (one.change.before, one.change.after, one.details.included)
+    )
+    unit = 10**6 if subject in {"average", "time_sum", "time_average"} else 1
+    account, end = str(one.change.account_id), from_ns(one.change.end_ns)
+    figures.add(account, subject, end, sign * Fraction(after - before, unit))
+    figures.add(account, "included", end, sign * included)
+
+
+def compare(rule: str, what: str, found: Figures, expected: Figures) -> None:
+    """Raise SimulationError where figures differ."""
+    wrong = [
+        f"{key}: {float(found.get(key, 0))}, not {float(expected.get(key, 0))}"
+        for key in sorted({*found, *expected})
+        if found.get(key) != expected.get(key)
+    ]
+    if wrong:
+        raise SimulationError(f"{rule}: {what} has {'; '.join(wrong[:4])}")
 
 
 async def by_http(client: AsyncClient, month: str, numbers: dict[str, str]) -> Figures:

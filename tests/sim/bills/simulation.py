@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 from collections import Counter
-from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any
 
@@ -23,7 +22,6 @@ import msgspec
 from tallymark import (
     AggType,
     Allowance,
-    AsyncClient,
     Bill,
     Cap,
     DimensionFilter,
@@ -44,7 +42,6 @@ from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.cluster.records import SENDERS, metric_key, metric_of
 
 from ..calls import simulation as calls
-from ..calls.simulation import CallSimulation
 from ..profile import Profile
 from ..world.clock import EPOCH_NS
 from ..world.coordination import SimCoordinator
@@ -54,7 +51,8 @@ from .histories import MODELS, History, done
 from .model import COPY, DEFAULT_PLAN, FEATURE, METRICS, Drawn
 from .plan_lines import expected_plan_lines, found_plan_lines
 from .plan_steps import GROUPS, draw_version, plan_of
-from .readers import Figures, Receiver, by_http, exported, of_bills
+from .readers import Figures, Receiver, add_adjustment, all_adjustments, by_http, compare, exported, of_bills
+from .rounds import RoundSimulation
 from .timelines import Version
 
 _SENDER_ID = "snd_0123456789abcdef"
@@ -75,7 +73,7 @@ class Options(calls.Options, kw_only=True):
     metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
 
 
-class BillSimulation(CallSimulation):
+class BillSimulation(RoundSimulation):
     """One run. Call `run` once."""
 
     def __init__(self, seed: int, options: Options) -> None:
@@ -86,7 +84,6 @@ class BillSimulation(CallSimulation):
             History(number, self._new_rng(), self._rates, _START, options.metrics, self.trace)
             for number in range(options.count)
         ]
-        self._now = from_ns(EPOCH_NS)
         self._metrics = list(options.metrics)
         self._numbers: dict[str, str] = {}  # of the accounts, by name
         self._closed: dict[
@@ -103,10 +100,6 @@ class BillSimulation(CallSimulation):
         counts = sum((one.counts for one in self._histories), self._counts)
         return counts + Counter(histories=len(self._histories), reports=len(self._receiver.reports))
 
-    @property
-    def _client(self) -> AsyncClient:
-        return self.cluster.auditor.client
-
     def _run(self) -> None:
         self.cluster.start()
         self._pass(dt.timedelta(minutes=20))
@@ -122,34 +115,8 @@ class BillSimulation(CallSimulation):
         self._work(self._check_bills())
         self._work(self._check_ways())
 
-    def _mend(self) -> None:
-        """End all faults, and keep the clocks as they are."""
-        offsets = {process: process.clock.offset_ns for process in self.processes.values()}
-        self.faults.mend()
-        for process, offset_ns in offsets.items():
-            process.clock.offset_ns = offset_ns
-
-    def _work(self, work: Any) -> None:
-        task = self.cluster.auditor.loop.create_task(work)
-        if not self.world.run(self.world.now_ns + 300 * SECOND, task.done) and self.defect is None:
-            raise SimulationError(f"LIVE-1: no answer after 300 s, in {' > '.join(_awaited(task))}")
-        self._raise_defect()
-        task.result()
-
     def _pass(self, time: dt.timedelta) -> None:
-        """Set all clocks ahead, to 20 minutes past an hour, where no event is timed. Processes that have learnt the time start again."""
-        cluster = self.cluster
-        self._now = (self._now + time).replace(minute=20)
-        by_ns = to_ns(self._now) - cluster.query._clock.now_ns() + 5 * SECOND
-        for clock in (
-            *(role._clock for role in cluster.roles),
-            *(one.clock for one in self.processes.values()),
-        ):
-            clock.jump(max(by_ns, 0))
-        for role in (*cluster.gateways, cluster.auditor):
-            role.kill()
-            role.start()
-        self._go(cluster.is_serving, "started")
+        super()._pass(time)
         # Closed bills and settled adjustments are then read from files, or from memory, depending on the leader.
         for process in self.processes.values():
             if self.rng.random() < 0.7:
@@ -333,20 +300,11 @@ class BillSimulation(CallSimulation):
 
         return await done(read)
 
-    async def _adjustments(self) -> list[tuple[str, Any]]:
-        """Return all adjustments, each with its subject."""
-        codes = {code: code for code in self._metrics} | {f"tallymark.overage.{FEATURE}": "over"}
-        return [
-            (subject, one)
-            for code, subject in codes.items()
-            for one in await done(self._client.adjustments._lines, code, None, None)
-        ]
-
     async def _check_bills(self) -> None:
         """Compare all bills that have ended with the model."""
         adjusted: dict[tuple[str, dt.datetime], Figures] = {}
-        for subject, one in await self._adjustments():
-            _add(
+        for subject, one in await all_adjustments(self._client, self._metrics):
+            add_adjustment(
                 adjusted.setdefault((str(one.change.account_id), from_ns(one.change.end_ns)), Figures()),
                 subject,
                 one,
@@ -372,7 +330,7 @@ class BillSimulation(CallSimulation):
                         )
                     for entry, amount in adjusted.get(key, {}).items():
                         lines.add(*entry, amount)
-                    _compare(
+                    compare(
                         "BILL-3" if is_closed else "BILL-1",
                         account,
                         lines,
@@ -380,15 +338,17 @@ class BillSimulation(CallSimulation):
                     )
                     plans = found_plan_lines([msgspec.structs.replace(bill, adjustments=[])] if bill else [])
                     if is_closed:
-                        _compare(
-                            "BILL-2", account, plans[key], self._closed_plans.setdefault(key, plans[key])
-                        )
+                        compare("BILL-2", account, plans[key], self._closed_plans.setdefault(key, plans[key]))
                     expected = expected_plan_lines(history.facts, drawn, self._numbers, account, month)
-                    _compare("BILL-7", account, plan_lines[key], expected)
+                    compare("BILL-7", account, plan_lines[key], expected)
 
     async def _check_ways(self) -> None:
         """Compare the sums of all closed bills with the model, by each way out."""
-        client, expected, adjustments = self._client, Figures(), await self._adjustments()
+        client, expected, adjustments = (
+            self._client,
+            Figures(),
+            await all_adjustments(self._client, self._metrics),
+        )
         names = set()
         for history in self._histories:
             drawn = history.facts.replay().drawn
@@ -402,7 +362,7 @@ class BillSimulation(CallSimulation):
         for subject, one in adjustments:
             self._counts[f"settled_by_{one.settlement and one.settlement.way}"] += 1
             if one.settlement is None or one.settlement.way == "sender":
-                _add(expected, subject, one, -1)
+                add_adjustment(expected, subject, one, -1)
         ways = {"the SDK": Figures(), "HTTP": Figures(), "the export": Figures()}
         for name in sorted(names):
             found = (
@@ -420,7 +380,7 @@ class BillSimulation(CallSimulation):
         for entry, amount in running.items():
             ways["HTTP"].add(*entry, -amount * (entry[2] <= self._now))
         for way, figures in ways.items():
-            _compare("BILL-4", way, figures, expected)
+            compare("BILL-4", way, figures, expected)
         if late := [one for _, one in adjustments if one.settlement is None]:
             raise SimulationError(f"BILL-4: no bill has {late}")
 
@@ -444,42 +404,12 @@ class BillSimulation(CallSimulation):
                 and one.change.account_id in numbers
                 and (one.settlement is None or one.settlement.way != "sender")
             ):
-                _add(figures, subject, one)
+                add_adjustment(figures, subject, one)
         found = sum(figures.values()) + sum(self._receiver.received[number] for number in numbers)
         if found != (expected := sum(one.value for one in history.facts.counting("sum"))):
             raise SimulationError(
                 f"BILL-5: reports and adjustments of {history.facts.accounts} are {found}, not {expected}: {figures}"
             )
-
-
-def _awaited(task: asyncio.Task[Any]) -> Iterator[str]:
-    """Yield the functions in which a task waits."""
-    waiting = task.get_coro()
-    while hasattr(waiting, "cr_frame"):
-        yield f"{waiting.cr_code.co_name}:{waiting.cr_frame.f_lineno}"
-        waiting = waiting.cr_await
-
-
-def _add(figures: Figures, subject: str, one: Any, sign: int = 1) -> None:
-    """Add an adjustment as the server has it."""
-    before, after, included = (
-        int.from_bytes(value or b"", "little", signed=True)
-        for value in (one.change.before, one.change.after, one.details.included)
-    )
-    unit = 10**6 if subject in {"average", "time_sum", "time_average"} else 1
-    account, end = str(one.change.account_id), from_ns(one.change.end_ns)
-    figures.add(account, subject, end, sign * Fraction(after - before, unit))
-    figures.add(account, "included", end, sign * included)
-
-
-def _compare(rule: str, what: str, found: Figures, expected: Figures) -> None:
-    wrong = [
-        f"{key}: {float(found.get(key, 0))}, not {float(expected.get(key, 0))}"
-        for key in sorted({*found, *expected})
-        if found.get(key) != expected.get(key)
-    ]
-    if wrong:
-        raise SimulationError(f"{rule}: {what} has {'; '.join(wrong[:4])}")
 
 
 PROFILE = Profile("bills", BillSimulation, Options)

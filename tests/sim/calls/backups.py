@@ -8,7 +8,7 @@ a little apart.
 from __future__ import annotations
 
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,6 +23,7 @@ from tallymark_runtime.object_stores.targets import MemoryTarget
 
 from ..world.coordination import SimCoordinator
 from ..world.loop import SimulationError
+from ..world.process import Process
 from .account_model import Account
 from .audit import Script
 from .cluster import Cluster
@@ -69,13 +70,34 @@ class _WholeAccount(Call):
         return account.seen()
 
 
-def restored_cluster(
-    simulation: Any, target: MemoryTarget, partitions: int, erased: Collection[int] = ()
-) -> Cluster:
-    """Return a cluster that has the backup in a target, and doesn't run yet."""
+def successor_cluster(
+    simulation: Any, prefix: str, partitions: int, settings: Mapping[str, Any] | None = None
+) -> tuple[Cluster, Process, random.Random]:
+    """Return an empty cluster as a restore or a move fills it, its only store, and randomness for filling it."""
     rng = random.Random(simulation.rng.getrandbits(64))
-    cluster = Cluster(simulation, rng, partitions=partitions, stores=1, gateways=1, callers=0, prefix=PREFIX)
+    cluster = Cluster(
+        simulation,
+        rng,
+        partitions=partitions,
+        stores=1,
+        gateways=1,
+        callers=0,
+        prefix=prefix,
+        settings=settings,
+    )
     (store,) = cluster.processes.values()
+    return cluster, store, rng
+
+
+def restored_cluster(
+    simulation: Any,
+    target: MemoryTarget,
+    partitions: int,
+    erased: Collection[int] = (),
+    settings: Mapping[str, Any] | None = None,
+) -> Cluster:
+    """Return a cluster that has the newest backup in a target, and doesn't run yet."""
+    cluster, store, rng = successor_cluster(simulation, PREFIX, partitions, settings)
     disk, images = MemoryDisk(), list[Image]()
     with (
         mock.patch.object(restore, "RealDisk", return_value=disk),
@@ -84,7 +106,7 @@ def restored_cluster(
     ):
         Restorer(
             target,
-            layout.load_manifest(target, 1),
+            layout.load_newest(target, layout.numbers(target)),
             Path("/nowhere/data"),
             node_id=store.name,
             rng=rng,

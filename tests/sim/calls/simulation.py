@@ -258,6 +258,19 @@ class CallSimulation:
         self._go(task.done, "answered")
         task.result()
 
+    def _check_digests(self) -> None:
+        """Check that the replicas of a cluster at rest are equal (LOG-2)."""
+
+        def copies(number: int) -> list[Any]:
+            stores = (process.store for process in self.cluster.processes.values())
+            return [store.partitions[number] for store in stores if store]
+
+        for number in range(self.cluster.partition_count):
+            self._go(lambda n=number: all(one.applied == one.log_end for one in copies(n)), "folded")
+            states = {(one.applied, one.digest()) for one in copies(number)}
+            if len(states) > len({applied for applied, _ in states}):
+                raise SimulationError(f"LOG-2: the copies of partition {number} have different digests")
+
     def _is_at_rest(self) -> bool:
         if self.world.events % 20 or self.wires.under_way:
             return False

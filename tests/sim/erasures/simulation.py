@@ -269,18 +269,7 @@ class ErasureSimulation(CallSimulation):
             self._do(cluster, self._check_totals(cluster.auditor.client, account))
         for account in erased:
             self._check_gone(account)
-
-        def copies(number: int) -> list[Any]:
-            return [
-                process.store.partitions[number] for process in cluster.processes.values() if process.store
-            ]
-
-        for number in range(cluster.partition_count):
-            self._go(lambda n=number: all(one.applied == one.log_end for one in copies(n)), "folded")
-            if len({(one.applied, one.digest()) for one in copies(number)}) > len(
-                {one.applied for one in copies(number)}
-            ):
-                raise SimulationError(f"LOG-2: the copies of partition {number} have different digests")
+        self._check_digests()
 
     async def _check_totals(self, client: AsyncClient, account: str | None) -> None:
         ragged = (BEGIN + HOUR, BEGIN + 4 * HOUR)

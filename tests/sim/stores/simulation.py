@@ -16,14 +16,13 @@ from unittest import mock
 import msgspec
 
 from tallymark_protocol.wire.frames import Frame
-from tallymark_runtime.cluster.assignments import Assignment, ReplicaRecord, assignment_key, copy_key
+from tallymark_runtime.cluster.assignments import Assignment, assignment_key
 from tallymark_runtime.cluster.records import Leader, leader_key
 from tallymark_runtime.object_stores.targets import MemoryTarget
 from tallymark_store.archive import home_keeper, merge_policy, partition_archive, retention
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.effects import Role
-from tallymark_store.replication.ports import Member
 from tallymark_store.wal import WalConfig
 
 from ..profile import BaseOptions, Profile, reported
@@ -31,6 +30,7 @@ from ..world.clock import EPOCH_NS, SimClock
 from ..world.coordination import Etcd
 from ..world.faults import Faults, draw_kinds
 from ..world.loop import MILLISECOND, SECOND, SimulationError, World
+from ..world.members import Members
 from ..world.network import Network, Weather
 from ..world.process import Process, work_of
 from ..world.trace import Trace
@@ -73,7 +73,7 @@ class Options(BaseOptions, kw_only=True):
     parts: bool | None = None  # whether a metric has parts; None: drawn
 
 
-class Simulation:
+class Simulation(Members):
     """One run. Call `run` once."""
 
     def __init__(self, seed: int, options: Options) -> None:
@@ -232,28 +232,6 @@ class Simulation:
                     number,
                     self._holders[number] or "nobody",
                 )
-
-    def members(self, number: int) -> tuple[Member, ...]:
-        """Return a partition's members by the most advanced log that is readable."""
-        best: tuple[int, tuple[Member, ...]] = (-1, ())
-        for process in self.processes.values():
-            if process.store is not None:
-                replica = process.store.replicas.get(number)
-                if replica is not None and replica.high_watermark > best[0]:
-                    best = (replica.high_watermark, replica.membership.members)
-        return best[1]
-
-    def member_copy_ids(self, number: int) -> set[str]:
-        return {member.copy_id for member in self.members(number)}
-
-    def copy_ids(self, process: Process) -> dict[int, str]:
-        """Return the copy ids that a process has registered."""
-        found = {}
-        for number in range(self.partition_count):
-            item = self.etcd.state.get(copy_key(number, process.name))
-            if item is not None:
-                found[number] = msgspec.msgpack.decode(item.value, type=ReplicaRecord).copy_id
-        return found
 
     def restart(self, process: Process) -> None:
         """Start a process that is down."""

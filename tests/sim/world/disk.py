@@ -7,7 +7,7 @@ synced later (`SimDisk.deferring`), so a crash in between can lose or tear it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -27,12 +27,14 @@ class Gate:
         is_open: whether the process lives.
         changes_left: the number of changes after which the process dies; None: it doesn't.
         on_crash: called when the process dies.
+        on_name: told each name before a file gets it, and the file's former name; "" for a new file.
     """
 
     def __init__(self) -> None:
         self.is_open = True
         self.changes_left: int | None = None
         self.on_crash: Any = None
+        self.on_name: Callable[[str, str], object] = lambda *_: None
         self.deferred: list[tuple[MemoryFile, int, bytes]] | None = None
 
     def pass_change(self) -> None:
@@ -106,6 +108,7 @@ class SimDisk:
         return self._inner.list()
 
     def create(self, name: str) -> SimFile:
+        self._gate.on_name(name, "")
         self._gate.pass_change()
         return SimFile(self._inner.create(name), self._gate)
 
@@ -113,6 +116,7 @@ class SimDisk:
         return SimFile(self._inner.open(name), self._gate)
 
     def rename(self, old: str, new: str) -> None:
+        self._gate.on_name(new, old)
         self._gate.pass_change()
         self._inner.rename(old, new)
 

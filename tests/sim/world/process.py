@@ -17,6 +17,7 @@ import msgspec
 
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, TallymarkError, UnavailableError
 from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
 from tallymark_runtime.disk import BytesLike, DiskError, MemoryDisk
 from tallymark_runtime.object_stores.targets import MemoryTarget
 from tallymark_store.config import StoreConfig
@@ -135,6 +136,10 @@ class Process:
         self.home_rng = random.Random(0)  # draws the failing calls
         # Draws the leaderships that begin a new history; None: none does.
         self.history_rng: random.Random | None = None
+        self.on_name: Callable[[Process, str, str], object] = lambda *_: None  # as in `Gate`
+        self.slow_modules = _SLOW
+        self.follows_moves = False  # whether the store closes for the switch of a move
+        self.machine_bytes = 0  # the size of its machine's memory; 0: unknown
         self._archive_rng = archive_rng
         self._page_checks = 0
         self._world = world
@@ -179,6 +184,7 @@ class Process:
         self._trace(self.name, "starts its life %d", self.life)
         self.gate = gate = Gate()
         gate.on_crash = lambda: self.crash("in the middle of a change on its disk", is_power_lost=True)
+        gate.on_name = lambda *names: gate.is_open and self.on_name(self, *names)
         self.loop = loop = self.loop_type(
             self._world,
             f"{self.name}.{self.life}",
@@ -192,7 +198,14 @@ class Process:
 
     async def _main(self, coordinator: SimCoordinator) -> None:
         try:
-            await self._serve(self._ports(coordinator))
+            ports = self._ports(coordinator)
+            if self.follows_moves:
+                moving = MoveCatalog(coordinator)
+                await moving.start()
+                ports = msgspec.structs.replace(
+                    ports, coordinator=FencedCoordinator(coordinator), moving=moving
+                )
+            await self._serve(ports)
         except (TallymarkError, DiskError) as error:
             self._trace(self.name, "cannot start: %s", error)
             self.ended = True
@@ -229,6 +242,7 @@ class Process:
             check_pages=self._check_pages,
             open_home=lambda _: SimTarget(self.home, gate, self.home_rng, self.failing_home),
             histories=histories,
+            machine_memory=lambda: (0, self.machine_bytes),
         )
 
     def _threads(self, wal: Any, **callbacks: Any) -> SimWalThreads:
@@ -379,7 +393,7 @@ class Process:
     async def _offload(self, call: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Run a thread's work: of archive and totals after a delay, so that much happens in between; all else at once."""
         rng = self._archive_rng
-        if rng is None or not call.__module__.startswith(_SLOW):
+        if rng is None or not call.__module__.startswith(self.slow_modules):
             return call(*args, **options)
         await asyncio.sleep(rng.choice((0.0, 0.002, 0.02, 0.1)))
         result = call(*args, **options)
