@@ -26,6 +26,7 @@ ALLOWED: Final = (
     "tallymark_node.backup.",
     "tallymark_node.cli.",
     "tallymark_node.move.",
+    "tallymark_store.verify.",
     # A replica's promise is durable before its next step: at elections, and when replicas begin or end.
     "tallymark_store.replication.driver:Replicating._save",
     # A replica's log, files and state are replaced in one step.

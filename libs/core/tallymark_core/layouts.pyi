@@ -1152,3 +1152,12 @@ class DeclaredKeys:
     BOUNDS: int
     OF_METRIC: int
     WORDS: int
+
+class WantedUnits:
+    FILE: int
+    FIRST: int
+    FIRST_KIND: int
+    FIRST_ACCOUNT: int
+    FIRST_START: int
+    LAST_START: int
+    WORDS: int

@@ -844,5 +844,45 @@ class Signatures:
     ) -> None: ...
     def json_values(self, text: Pointer, length: int, /) -> int: ...
     def protobuf_messages(self, data: Pointer, length: int, field_types: Pointer, /) -> int: ...
+    def want_period(
+        self,
+        fold: Address,
+        schemas: Address,
+        metric: int,
+        account: int,
+        time: int,
+        wanted: Address,
+        room: int,
+        /,
+    ) -> int: ...
+    def want_of_events(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        verdicts: Pointer,
+        append_ns: int,
+        slots: Pointer,
+        schemas: Pointer,
+        fold: Pointer,
+        billings: Pointer,
+        wanted: Pointer,
+        room: int,
+        /,
+    ) -> int: ...
+    def want_of_run(
+        self,
+        data: Pointer,
+        batches: Pointer,
+        count: int,
+        columns: Pointer,
+        slots: Pointer,
+        schemas: Pointer,
+        fold: Pointer,
+        billings: Pointer,
+        wanted: Pointer,
+        room: int,
+        /,
+    ) -> int: ...
+    def blocks_of_units(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
     def load_pages(self, pages: Pointer, count: int, page_bytes: int, /) -> None: ...
     def header_digest(self, /) -> int: ...

@@ -29,7 +29,7 @@ from tallymark_store.node import StoreNode
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import Position
 from tallymark_store.wal.errors import WouldWaitError
-from tallymark_store.wal.pages import Pages
+from tallymark_store.wal.pages import Loadable
 
 from .clock import SimClock
 from .coordination import Etcd, SimCoordinator
@@ -383,7 +383,7 @@ class Process:
         loop.post(lambda: loop.create_task(take()))
         return None
 
-    def _check_pages(self, pages: Pages) -> None:
+    def _check_pages(self, pages: Loadable) -> None:
         """Find the pages of every second check not loaded."""
         if len(pages):
             self._page_checks += 1

@@ -1949,6 +1949,30 @@ TM_LONG int64_t tm_json_values(const uint8_t *text, int64_t length);
  * `field_types` has PROTOBUF_FIELDS bytes for each type: by field number the type of the field's message, or 0 for other fields. */
 TM_LONG int64_t tm_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t *field_types);
 
+/* ---------------------------------------------------------------- units that work will look for: wanted_units.c */
+
+/* The units of one kind and account in a file, from `first` to the start `last_start`, inclusive. */
+typedef struct {
+    int64_t file;
+    tm_unit_name first;
+    int64_t last_start;
+} tm_wanted_units;
+
+/* These three list the units that aren't in memory, once for each file that may have them. They read no file, write at most `room`
+ * entries, and return the number of all entries. Their other arguments are those of `tm_running_total`, `tm_fold_events` and
+ * `tm_fold_run`. */
+TM_DIRECT int64_t tm_want_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+    int64_t time, tm_wanted_units *wanted, int64_t room);
+TM_QUICK int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
+    const tm_billings *billings, tm_wanted_units *wanted, int64_t room);
+TM_QUICK int64_t tm_want_of_run(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
+    const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
+    tm_wanted_units *wanted, int64_t room);
+/* Write for each entry the blocks of its file that a look-up reads. This reads the files' indexes. */
+TM_LONG void tm_blocks_of_units(
+    const tm_unit_file *files, const tm_wanted_units *wanted, int64_t count, tm_interval *blocks);
+
 /* ---------------------------------------------------------------- mapped files: pages.c */
 
 /* Return when the pages at some addresses are in memory. */

@@ -40,10 +40,13 @@ void add_to_unit_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
     for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9) line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
 }
 
-/* Return the first record that isn't before a unit; DAMAGED if a block on the way, or the index, is damaged.
- *
- * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it alone. */
-static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
+bool may_have_unit(const tm_unit_file *file, tm_unit_name unit) {
+    int64_t kind = unit.kind & 1;
+    if (unit.start < file->first_start[kind] || unit.start > file->last_start[kind]) return false;
+    return !file->filter || passes_filter(file, unit_hash(unit));
+}
+
+int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit) {
     int64_t low = 0, high = file->block_count;
     while (low < high) {
         int64_t middle = (low + high) >> 1;
@@ -52,11 +55,18 @@ static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
         else
             high = middle;
     }
-    int64_t block = low;
+    return low;
+}
+
+/* Return the first record that isn't before a unit; DAMAGED if a block on the way, or the index, is damaged.
+ *
+ * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it alone. */
+static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
+    int64_t block = first_block_from(file, unit), low = 0;
     if (block > 0) { /* the unit may begin in the block before */
         low = (block - 1) * UNIT_BLOCK_RECORDS;
         if (!is_sound(file, block - 1) || !is_unit_before(name_of(record_of(file, low)), unit)) return DAMAGED;
-        int64_t end = high = min_i64(low + UNIT_BLOCK_RECORDS, file->records);
+        int64_t end = min_i64(low + UNIT_BLOCK_RECORDS, file->records), high = end;
         while (low < high) {
             int64_t middle = (low + high) >> 1;
             if (is_unit_before(name_of(record_of(file, middle)), unit))
@@ -75,12 +85,10 @@ int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind) {
 
 /* Search the files of a range, as `find_filed_unit` does. */
 static int64_t search_files(const tm_unit_file *files, tm_interval range, tm_unit_name unit, int64_t *record) {
-    int64_t kind = unit.kind & 1;
     for (int64_t number = range.start; number < range.end; number++) {
         int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? range.start + range.end - 1 - number : number;
         const tm_unit_file *file = &files[f];
-        if (unit.start < file->first_start[kind] || unit.start > file->last_start[kind]) continue;
-        if (file->filter && !passes_filter(file, unit_hash(unit))) continue;
+        if (!may_have_unit(file, unit)) continue;
         *record = first_from(file, unit);
         if (*record == DAMAGED) {
             *record = f;
@@ -106,13 +114,17 @@ tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name
     return (tm_interval){low, high};
 }
 
+tm_interval unsorted_files(const tm_unit_file *files, int64_t count) {
+    int64_t first = count;
+    while (first > 0 && files[first - 1].month_kind == 0) first--;
+    return (tm_interval){first, count};
+}
+
 /* Search the first `count` files, as `find_filed_unit` does. */
 static int64_t find_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit, int64_t *record) {
     int64_t found = search_files(files, files_of_unit(files, count, unit), unit, record);
     if (found != -1) return found;
-    int64_t unsorted = count;
-    while (unsorted > 0 && files[unsorted - 1].month_kind == 0) unsorted--;
-    return search_files(files, (tm_interval){unsorted, count}, unit, record);
+    return search_files(files, unsorted_files(files, count), unit, record);
 }
 
 int64_t find_filed_unit(const tm_fold *fold, tm_unit_name unit, int64_t *record) {

@@ -77,6 +77,15 @@ int64_t block_checksum(const tm_unit_block *block, int64_t number);
 
 bool is_sound(const tm_unit_file *file, int64_t block);
 
+/* Return whether a file's range of starts, and its filter if that is in memory, allow that it has a unit. */
+bool may_have_unit(const tm_unit_file *file, tm_unit_name unit);
+
+/* Return the first block that, by the file's index, doesn't begin before a unit. */
+int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit);
+
+/* Return the numbers of the unsorted files among the first `count` files. */
+tm_interval unsorted_files(const tm_unit_file *files, int64_t count);
+
 /* Return the numbers of the files of a unit's month, among the first `count` files. Unsorted files may have the unit, too. */
 tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit);
 

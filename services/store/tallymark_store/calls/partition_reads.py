@@ -34,6 +34,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.accounts_apart import with_accounts
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
+from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
 from tallymark_store.corrections.unsealed import unsealed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -47,6 +48,7 @@ from tallymark_store.queries.answers import Reads, looked
 from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.queries.stepped_reads import STEP_EVENTS, SteppedRead, empty_stats
+from tallymark_store.wal.errors import WouldWaitError
 
 Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
@@ -135,6 +137,9 @@ class PartitionReads:
         return with_names(partition.judged, found)
 
     async def _compute(self, partition: Partition, call: Read) -> Message:
+        if (wait := self._wait_of(partition, call)) is not None:
+            await self.offload(wait)
+            self._store.folding.check_kept(partition)
         if partition.judged.ledger.billings.count and isinstance(call, StoreTotals | StoreRealtime):
             own = await self._in_own_month(partition, call)
             if own is not None:
@@ -166,6 +171,17 @@ class PartitionReads:
             case StoreAlerts():
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)
+
+    def _wait_of(self, partition: Partition, call: Read) -> Callable[[], None] | None:
+        """Return a function for a thread that loads the spilled data of a read; None if the loop needn't wait for any."""
+        if isinstance(call, StoreAlerts):
+            return alerts_loader(partition.fold, call)
+        if partition.fold.state.spilled.files and isinstance(call, StoreTotals | StoreRealtime):
+            try:
+                check_cells(partition.fold, call, self.now_ns(partition), self._store.check_pages)
+            except WouldWaitError as error:
+                return error.wait
+        return None
 
     async def _in_own_month(self, partition: Partition, call: StoreTotals | StoreRealtime) -> Message | None:
         """Answer a question for a billing period by the account's own month; None where the metric's period holds."""

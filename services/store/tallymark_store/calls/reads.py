@@ -27,11 +27,13 @@ from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import share
 from tallymark_store.calls.partition_reads import PartitionReads, Read
+from tallymark_store.calls.spilled_reads import check_cells
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import DamagedError
+from tallymark_store.wal.errors import WouldWaitError
 
 
 class ReadCalls:
@@ -82,11 +84,12 @@ class ReadCalls:
         billings = partition.judged.ledger.billings
         if billings.count and billings.rows_of(call.account_id):
             return None
+        now_ns = partition.judged.stamp(self._clock.now_ns())
         try:
-            answer = self._reads.of(partition).realtime_now(
-                call, partition.judged.stamp(self._clock.now_ns())
-            )
-        except (InvalidRequestError, DamagedError):
+            if partition.fold.state.spilled.files:
+                check_cells(partition.fold, call, now_ns, self._store.check_pages)
+            answer = self._reads.of(partition).realtime_now(call, now_ns)
+        except (InvalidRequestError, DamagedError, WouldWaitError):
             return None  # `answer` finds the error again, and acts on it
         if answer is None:
             return None  # raw events have to be read

@@ -26,6 +26,7 @@ from tallymark_protocol.errors import (
     to_wire,
 )
 from tallymark_protocol.messages import StoreTail, TailPart, TailResult
+from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.named_records import named_alerts
 from tallymark_store.partition.partition import Partition
 
@@ -60,17 +61,24 @@ class Tail:
     Args:
         serving: returns a partition that this store leads, or raises an error that says why it doesn't.
         fold_soon: has a partition folded at once, if that may raise an alert.
+        offload: runs what waits for the disk.
 
     Attributes:
         waiting_count: calls that wait.
         watching: the waiting calls by partition, in the order in which they came; only to be read.
     """
 
-    def __init__(self, serving: Callable[[int], Partition], fold_soon: Callable[[Partition], None]) -> None:
+    def __init__(
+        self,
+        serving: Callable[[int], Partition],
+        fold_soon: Callable[[Partition], None],
+        offload: Offload = asyncio.to_thread,
+    ) -> None:
         self.waiting_count = 0
         self.watching: dict[int, dict[_WaitingCall, None]] = {}
         self._serving = serving
         self._fold_soon = fold_soon
+        self._offload = offload
         self._by_caller: dict[Hashable, _WaitingCall] = {}
         self._turn = 0  # with which of its partitions the next answer begins
         self._is_closed = False
@@ -114,6 +122,8 @@ class Tail:
         if before is not None:
             before.is_over = True
             before.wake()
+        for load in self._loaders(call):
+            await self._offload(load)
         result = self._collect(call)
         if result.parts or result.refused or not call.wait_ms or not call.positions:
             return result
@@ -134,6 +144,20 @@ class Tail:
         finally:
             self._remove(waiting, caller)
         return result
+
+    def _loaders(self, call: StoreTail) -> list[Callable[[], None]]:
+        """Return functions that load the records of the partitions whose positions lie in files."""
+        found = []
+        for number, position in call.positions.items():
+            try:
+                alerts = self._serving(number).fold.alerts
+            except TallymarkError:
+                continue
+            if alerts.files.files:
+                found.append(
+                    alerts.files.loader(max(alerts.positions.number(position), alerts.first), call.limit)
+                )
+        return [load for load in found if load is not None]
 
     def _add(self, waiting: _WaitingCall, caller: Hashable) -> None:
         self.waiting_count += 1

@@ -7,6 +7,7 @@ from collections import deque
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import FoldItem
 from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
+from tallymark_store.wal.pages import PageCheck
 
 
 class Backlog:
@@ -41,11 +42,15 @@ class Backlog:
             return bool(self._alerting) and self._alerting[0] < partition.high_watermark
         return partition.fold_behind and partition.judged.schemas.may_alert
 
-    def fold_next(self, partition: Partition) -> tuple[int, int] | None:
+    def fold_next(
+        self, partition: Partition, end: int = 0, check: PageCheck | None = None
+    ) -> tuple[int, int] | None:
         """Fold the next committed record, or those that make a run with it; None where it has to be read from the log.
 
-        Returns the number of events, and the bytes of their payloads.
+        Returns the number of events, and the bytes of their payloads. A run ends at `end` at the latest; 0: at the high
+        watermark. `check` is as in `Fold.apply`.
         """
+        end = end or partition.high_watermark
         items: list[FoldItem] = []
         size = 0
         if not self._items or self._items[0].base_offset != partition.applied:
@@ -53,14 +58,14 @@ class Backlog:
         for item in self._items:
             length = len(item.data)
             fits = 0 < length <= RUN_BODY_BYTES_MAX and size + length <= RUN_BYTES_MAX
-            if item.end_offset > partition.high_watermark or (items and not fits):
+            if item.end_offset > end or (items and not fits):
                 break
             items.append(item)
             size += length
             if not fits or len(items) >= RUN_RECORDS_MAX:
                 break
         assert items, "records are committed whole"
-        partition.fold_items(items)
+        partition.fold_items(items, check)
         for _ in items:  # only once they are in the cells: a failure never passes over a record
             self._items.popleft()
         self.bytes -= size

@@ -9,6 +9,8 @@ Small records are folded in runs (`partition.record_runs`), so there is a short 
 
 Records that this process appended as leader wait in memory (`Backlog`). All other records are read from the log when they are due,
 so memory use stays bounded however far a replica lags.
+
+If the next records bring cells back from files that aren't in the page cache, the partition's fold pauses while a thread loads them.
 """
 
 from __future__ import annotations
@@ -32,6 +34,8 @@ from tallymark_store.partition.freeze import HOLDS_MAX
 from tallymark_store.partition.partition import Partition, joined_digest
 from tallymark_store.partition.prepared import FoldItem, Ints
 from tallymark_store.wal import DamagedError, Wal
+from tallymark_store.wal.errors import WouldWaitError
+from tallymark_store.wal.pages import PageCheck, check_loaded
 
 FOLD_SLICE_NS = 3_000_000  # of the loop's time at once
 # Of the loop's time at once, for partitions that no subscriber waits for; the others are folded first.
@@ -63,6 +67,8 @@ class Folding:
         on_folded: called with a partition after each fold of its records.
         watched: numbers of partitions whose alerts a subscriber waits for. Records that may raise one are folded first.
         aside: runs functions that read held totals, HOLDS_MAX at once, in threads that do nothing else.
+        check_pages: decides whether the loop may read spilled cells.
+        offload: runs what waits for the disk.
 
     Attributes:
         events_folded: events that were folded since the start.
@@ -81,6 +87,8 @@ class Folding:
         on_folded: Callable[[Partition], None] = lambda _: None,
         watched: Collection[int] = (),
         aside: Callable[..., Awaitable[Any]] = asyncio.to_thread,
+        check_pages: PageCheck = check_loaded,
+        offload: Callable[..., Awaitable[Any]] = asyncio.to_thread,
     ) -> None:
         self.events_folded = 0
         self.backlog_bytes = 0
@@ -93,6 +101,11 @@ class Folding:
         self._on_folded = on_folded
         self._watched = watched
         self._aside = aside
+        self._check_pages: PageCheck | None = check_pages
+        self._offload = offload
+        self._loads: dict[
+            Partition, tuple[asyncio.Task[None], asyncio.Event]
+        ] = {}  # with the event of its end
         self._slots = asyncio.Semaphore(HOLDS_MAX)
         self._loop = asyncio.get_running_loop()
         self._due = False
@@ -255,16 +268,29 @@ class Folding:
             self._pause_reading(False)
 
     def fold_some(self, partition: Partition) -> bool:
-        """Fold the next committed record, or the run that it begins; return False where the record is damaged."""
+        """Fold the next committed record, or the run that it begins, or begin to load its cells.
+
+        Returns False where the record is damaged.
+        """
+        end, check = partition.high_watermark, self._check_pages
+        if partition.fold.applied < partition.loaded_end:
+            end, check = partition.loaded_end, None
+        partition.loaded_end = 0  # only one run was loaded
         try:
-            folded = self._backlogs[partition.partition].fold_next(partition)
+            folded = self._backlogs[partition.partition].fold_next(partition, end, check)
             if folded is not None:
                 events, size = folded
                 self.backlog_bytes -= size
             else:
                 events, _ = partition.apply_logged_run(
-                    read_run(self._wal, partition, partition.high_watermark), self._columns
+                    read_run(self._wal, partition, end), self._columns, check
                 )
+        except WouldWaitError as error:
+            partition.is_loading = True
+            task = self._loop.create_task(self._load(partition, end, error.wait))
+            self._loads[partition] = task, asyncio.Event()
+            task.add_done_callback(partial(self._end_load, partition))
+            return True
         except DamagedError as error:
             self._on_damage(partition, error)
             return False
@@ -275,6 +301,17 @@ class Folding:
         self._owed = max(self._owed - events, 0)
         self._on_folded(partition)
         return True
+
+    async def _load(self, partition: Partition, end: int, wait: Callable[[], None]) -> None:
+        try:
+            await self._offload(wait)
+        finally:
+            partition.loaded_end = end  # after a failure, too: the fold then waits for the disk itself
+
+    def _end_load(self, partition: Partition, _: asyncio.Task[None]) -> None:
+        partition.is_loading = False
+        self._loads.pop(partition)[1].set()
+        self.soon()
 
     def catch_up(self, partition: Partition) -> bool:
         """Fold up to the high watermark within CATCH_UP_NS; return whether that was enough.
@@ -293,7 +330,7 @@ class Folding:
         while partition.applied < partition.high_watermark:
             if self._clock.monotonic_ns() > self._catch_up_until_ns or partition.fold.state.held:
                 return False
-            if not self.fold_some(partition):
+            if partition.is_loading or not self.fold_some(partition):
                 return False
         return True
 
@@ -310,8 +347,8 @@ class Folding:
         target = partition.high_watermark
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         while partition.applied < target:
-            if partition.fold.state.held:
-                await partition.hold.wait()
+            if partition.fold.state.held or partition.is_loading:
+                await (self._loads[partition][1] if partition.is_loading else partition.hold).wait()
                 self.check_kept(partition)
                 # Fold now, before the totals are held again.
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
@@ -441,6 +478,9 @@ class Folding:
         """Stop the slices."""
         self._closed = True
         self._cancel_timer()
+        self._check_pages = None
+        for task, _ in self._loads.values():
+            task.cancel()
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -449,6 +489,8 @@ class Folding:
 
     def finish(self, partitions: Iterable[Partition]) -> None:
         """Fold the committed records that are left at the end."""
+        self._check_pages = None
         for partition in partitions:
+            partition.is_loading = False
             while partition.error is None and partition.fold_behind and self.fold_some(partition):
                 pass

@@ -150,7 +150,7 @@ class Store:
         )
         self.replicas = self.replicating.replicas  # by partition; those with a copy here
         self._hold_threads = OwnThreads(HOLDS_MAX, "totals")
-        self.tail = Tail(self.serving, lambda partition: self.folding.alerts_soon(partition))  # noqa: PLW0108 - it is made below
+        self.tail = Tail(self.serving, lambda partition: self.folding.alerts_soon(partition), ports.offload)  # noqa: PLW0108 - it is made below
         self.folding = Folding(
             wal,
             partitions,
@@ -161,6 +161,8 @@ class Store:
             on_folded=self.tail.folded,
             watched=self.tail.watching,
             aside=self._hold_threads if ports.aside is None else ports.aside,
+            check_pages=ports.check_pages,
+            offload=ports.offload,
         )
         self.refolding = Refolding(self, checkpoints.withdraw, ports.offload)
 

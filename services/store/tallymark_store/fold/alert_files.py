@@ -18,17 +18,20 @@ The checksums are kept in memory. Every read of a record verifies its block of 2
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 
 import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert
+from tallymark_runtime.disk.mappings import is_loaded, load_pages
 from tallymark_store.fold.cell_months import month_start
 from tallymark_store.fold.file_headers import Header, ReadBytes, SpilledFileError
 from tallymark_store.fold.thresholds import ALERT_BYTES
 from tallymark_store.fold.unit_files import damage
+from tallymark_store.wal.errors import DamagedError
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
@@ -84,12 +87,20 @@ class AlertFile:
             DamagedError: a block of 256 records doesn't match its sum.
         """
         first, stop = start - self.start, end - self.start
+        self.load(start, end)  # the copies below would wait for the disk with the interpreter's lock
         for at in range(first // SUMMED_RECORDS, _sum_count(stop)):
             part = self._records[at * SUMMED_RECORDS * ALERT_BYTES : (at + 1) * SUMMED_RECORDS * ALERT_BYTES]
             if google_crc32c.value(part.tobytes()) != int(self._sums[at]):
                 raise damage(self._partition, self.name)
         found = self._records[first * ALERT_BYTES : stop * ALERT_BYTES].tobytes()
         return np.frombuffer(found, dtype="<i8").astype(np.int64, copy=False).reshape(-1, Alert.WORDS)
+
+    def load(self, start: int, end: int) -> None:
+        """Have the blocks with this file's records of [start, end) in the page cache."""
+        first, stop = max(start - self.start, 0) // SUMMED_RECORDS, _sum_count(max(end - self.start, 0))
+        blocks = self._records[first * SUMMED_RECORDS * ALERT_BYTES : stop * SUMMED_RECORDS * ALERT_BYTES]
+        if not is_loaded(blocks):
+            load_pages([blocks])
 
     def pieces(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
         """Yield this file's records of [start, end) in pieces, each with the position of its first record.
@@ -167,6 +178,31 @@ class AlertFiles:
         for file in self.files:
             if file.end > start and file.start < end:
                 yield from file.pieces(start, end)
+
+    def loader(self, start: int, count: int, times: Sequence[int] = ()) -> Callable[[], None] | None:
+        """Return a function that waits for the disk in place of a read on the loop; None if the read needs no file.
+
+        Args:
+            start: the read begins at this position, or at the first of `times` if that is later.
+            count: it reads at most so many records.
+            times: it calls `at_time` for these.
+        """
+        if not self.files:
+            return None
+        is_past = start >= self.end or (len(times) > 0 and times[0] > self.files[-1].last_ns)
+        if is_past and all(not 0 < time_ns <= self.files[-1].last_ns for time_ns in times):
+            return None
+        files = AlertFiles(self.partition, self.files, self.files[0].start)
+
+        def load() -> None:
+            with contextlib.suppress(DamagedError):  # the read finds the damage again
+                found = [files.at_time(time_ns) if time_ns > 0 else 0 for time_ns in times]
+                first = max([start, *found[:1]])
+                for file in files.files:
+                    if file.start < first + count and file.end > first:
+                        file.load(first, first + count)
+
+        return load
 
     def at_time(self, time_ns: int) -> int:
         """Return the position of the first record raised at `time_ns` or later; `end` if no file has one.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -44,6 +44,8 @@ from tallymark_store.fold.rules import BILLS, FIRST, MONTH_RECORDS, BeginHistory
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
 from tallymark_store.fold.unit_files import SpilledFiles
+from tallymark_store.fold.wanted_units import UnitLister
+from tallymark_store.wal.pages import PageCheck
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
@@ -108,6 +110,7 @@ class Fold:
         self.amounts_end = content.amounts_end
         self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
         self.billings = Billings(hash_seed)
+        self.unit_lister = UnitLister()
         self.bills = content.bills or Bills()
         self.month_records = MonthRecords(erased=content.erased)
         self._loads = load_slots(self.schemas)
@@ -263,12 +266,19 @@ class Fold:
         self.applied = offset
 
     def apply(
-        self, data: Bytes, columns: Ints, verdicts: Bytes | None, base_offset: int, append_ns: int
+        self,
+        data: Bytes,
+        columns: Ints,
+        verdicts: Bytes | None,
+        base_offset: int,
+        append_ns: int,
+        check: PageCheck | None = None,
     ) -> None:
         """Apply an event batch: its payload in `data` (see `payload.place_payload`), and its verdicts (None: accepted).
 
         Raises:
             RemoteProtocolError: an accepted event names a metric that the log doesn't have. Then no event is applied.
+            WouldWaitError: of `check`, which gets the units that would come back from files. No event is applied either.
         """
         assert not self.state.held, HELD
         assert base_offset >= self.applied, "records are applied in log order, once"
@@ -279,6 +289,8 @@ class Fold:
             raise RemoteProtocolError(
                 f"the event batch at offset {base_offset} names a metric that isn't in the log"
             )
+        if check is not None and self.state.spilled.files:
+            self._check_units(check, core.want_of_events, data, columns, verdicts, append_ns, metric_slots)
         sets, property_bytes = _properties_in(columns, len(metric_slots))
         self._make_room(n, per_event, widest, sets, property_bytes)
         position = 0
@@ -307,6 +319,10 @@ class Fold:
         has_ends = self._rules.version >= MONTH_RECORDS
         mark_batch(self.bills.marks, self.schemas, self._loads, batch, offset, append_ns, has_ends=has_ends)
 
+    def _check_units(self, check: PageCheck, want: Callable[..., int], *arguments: object) -> None:
+        natives = self.schemas.arrays.native, self.state.arrays.native, self.billings.native
+        self.unit_lister.check(check, self.state.spilled, want, *arguments, *natives)
+
     def _concerns_bills(self, slots: Ints) -> bool:
         """Return whether the events since the last call may reach into closed bills, or be of a load."""
         until_ns = self.bills.marks.until_ns
@@ -317,16 +333,17 @@ class Fold:
             bool(self._loads) and not self._loads.isdisjoint(slots.tolist()) and self._rules.version >= BILLS
         )
 
-    def apply_run(self, data: Bytes, columns: Ints, places: Ints) -> None:
+    def apply_run(self, data: Bytes, columns: Ints, places: Ints, check: PageCheck | None = None) -> None:
         """Apply event batches that follow each other in the log and lie in one buffer, each as `apply` does.
 
         Args:
             data: the buffer, not writable.
             columns: a row for each batch, filled by `runs.place_run`.
             places: a row for each batch; see `layouts.Batch`. This method fills in the places of metric slots.
+            check: as in `apply`.
 
         Raises:
-            RemoteProtocolError: as `apply`; then no event of the run is applied.
+            RemoteProtocolError, WouldWaitError: as `apply`; then no event of the run is applied.
         """
         assert not self.state.held, HELD
         assert places[0, Batch.BASE_OFFSET] >= self.applied, "records are applied in log order, once"
@@ -358,6 +375,8 @@ class Fold:
                 sets, property_bytes = max(sets, more_sets), property_bytes + more_bytes
         places[:, Batch.SLOTS : Batch.SLOTS_END + 1] = slots_from
         metric_slots = np.concatenate(tables)
+        if check is not None and self.state.spilled.files:
+            self._check_units(check, core.want_of_run, data, places, len(places), columns, metric_slots)
         self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
         count = len(places)
         position = np.zeros(2, dtype=np.int64)  # the batch, and the event in it, to go on with

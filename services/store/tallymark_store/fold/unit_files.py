@@ -123,6 +123,12 @@ class SpilledFile:
         """Whether index and filter are in memory, so that most look-ups of missing units read no block."""
         return bool(self.memory_bytes)
 
+    @property
+    def mapped_index(self) -> Bytes:
+        """The index in the file, which look-ups read while the file is cold."""
+        start, end, _ = self._tables[0]
+        return self.data[start:end]
+
     def warm_up(self) -> None:
         """Copy index and filter to memory, in any thread. Call `SpilledFiles.note_warm` next. Raises DamagedError."""
         if self.is_warm:

@@ -34,6 +34,7 @@ from tallymark_store.partition.refusals import Refusals
 from tallymark_store.partition.restrictions import Restrictions
 from tallymark_store.wal import PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import BatchView, parse_batch
+from tallymark_store.wal.pages import PageCheck
 
 _NEVER = 2**63 - 1
 _REPEAT_VERDICT = int(Reason.REPEAT)
@@ -75,6 +76,9 @@ class Partition:
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
         self.refusals = Refusals()
+        # Whether a thread loads the cells that the next records bring back from files.
+        self.is_loading = False
+        self.loaded_end = 0  # the cells of the next run were loaded, as far as its records end here
         self.restrictions: Restrictions | None = None  # while the store's memory is nearly full
         self.frozen_end = 0  # the offset behind the last record that has frozen plan lines
         self._led_since_ns = _NEVER  # when it began to take appends, by the leader's clock
@@ -107,7 +111,7 @@ class Partition:
     @property
     def fold_behind(self) -> bool:
         """Whether a committed record waits to be folded, and may be now."""
-        return not self.fold.state.held and self.fold.applied < self.high_watermark
+        return not self.fold.state.held and self.fold.applied < self.high_watermark and not self.is_loading
 
     @property
     def has_corrections(self) -> bool:
@@ -161,10 +165,13 @@ class Partition:
 
     # ------------------------------------------------------------ folding
 
-    def fold_items(self, items: Sequence[FoldItem]) -> None:
-        """Fold the next committed records, which this store has appended: one, or several event batches that make a run."""
+    def fold_items(self, items: Sequence[FoldItem], check: PageCheck | None = None) -> None:
+        """Fold the next committed records, which this store has appended: one, or several event batches that make a run.
+
+        `check` is as in `Fold.apply`.
+        """
         if len(items) > 1:
-            self._fold_run(record_runs.of_items(items))
+            self._fold_run(record_runs.of_items(items), check)
             return
         (item,) = items
         assert item.base_offset == self.applied, "records are folded in order"
@@ -182,7 +189,12 @@ class Partition:
             self._fold_names(item.control, item.base_offset, item.append_ns)
         elif len(item.data):
             self.fold.apply(
-                as_array(item.data), as_columns(item.columns), item.verdicts, item.base_offset, item.append_ns
+                as_array(item.data),
+                as_columns(item.columns),
+                item.verdicts,
+                item.base_offset,
+                item.append_ns,
+                check,
             )
         self._advance(item.end_offset, item.append_ns)
 
@@ -190,8 +202,8 @@ class Partition:
         if change.erased:
             erased_values.erase(self.fold, change.erased, offset, append_ns)
 
-    def _fold_run(self, run: Run) -> None:
-        self.fold.apply_run(run.data, run.columns, run.places)
+    def _fold_run(self, run: Run, check: PageCheck | None) -> None:
+        self.fold.apply_run(run.data, run.columns, run.places, check)
         self._advance(run.end_offset, run.append_ns)
 
     def _advance(self, end_offset: int, append_ns: int) -> None:
@@ -203,13 +215,16 @@ class Partition:
 
     # ------------------------------------------------------------ records of the log
 
-    def apply_logged(self, meta: RecordMeta, body: Bytes, columns: Ints) -> tuple[int, int]:
+    def apply_logged(
+        self, meta: RecordMeta, body: Bytes, columns: Ints, check: PageCheck | None = None
+    ) -> tuple[int, int]:
         """Fold the committed record at `applied`, and take it into the judge's state if that lacks it.
 
         `columns` is room for a payload's columns. Returns the record's events and its payload's bytes.
 
         Raises:
             RemoteProtocolError: the record makes no sense to this version.
+            WouldWaitError: of `check`, as in `Fold.apply`. The judge's state has the record, and the fold doesn't.
         """
         assert meta.base_offset == self.applied, "records are folded in order"
         view = self._placed(meta, body, columns)
@@ -217,7 +232,7 @@ class Partition:
             self.judged.take_logged(meta, body, view, columns, self.index)
         events = size = 0
         if view is not None:
-            self.fold.apply(view.data, columns, view.verdicts, meta.base_offset, meta.append_ns)
+            self.fold.apply(view.data, columns, view.verdicts, meta.base_offset, meta.append_ns, check)
             events, size = meta.count, view.payload_length
         elif meta.kind == RecordKind.SCHEMA:
             self.fold.put_schema(shared_record(body.tobytes()), meta.base_offset)
@@ -234,10 +249,12 @@ class Partition:
         self._advance(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 
-    def apply_logged_run(self, records: Sequence[tuple[RecordMeta, Bytes]], columns: Ints) -> tuple[int, int]:
+    def apply_logged_run(
+        self, records: Sequence[tuple[RecordMeta, Bytes]], columns: Ints, check: PageCheck | None = None
+    ) -> tuple[int, int]:
         """Do what `apply_logged` does, for one record, or for several event batches that are a run."""
         if len(records) == 1:
-            return self.apply_logged(*records[0], columns)
+            return self.apply_logged(*records[0], columns, check)
         base = records[0][0].base_offset
         assert base == self.applied, "records are folded in order"
         run = record_runs.of_records(records)
@@ -246,7 +263,7 @@ class Partition:
         )
         if self.judged.end == base:
             self.judged.take_run(run, [meta for meta, _ in records], self.index)
-        self._fold_run(run)
+        self._fold_run(run, check)
         return run.events, run.payload_bytes
 
     def judge_logged(self, meta: RecordMeta, body: Bytes, columns: Ints) -> None:

@@ -80,6 +80,7 @@ from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 IntArray = npt.NDArray[np.int64]
 
 ALERTS_SCANNED_MAX: Final = 1 << 20  # alert records looked at for one page: a slice of the loop's time
+FILED_ALERTS_SCANNED_MAX: Final = 1 << 16  # of those in files, which are verified and copied first
 
 
 Answer = TypeVar("Answer")
@@ -494,6 +495,8 @@ class Reads:
         if request.newest:
             start = max(start, end - request.limit)
         scanned = min(end, start + ALERTS_SCANNED_MAX)
+        if start + FILED_ALERTS_SCANNED_MAX < fold.alerts.files.end:
+            scanned = min(scanned, start + FILED_ALERTS_SCANNED_MAX)
         found = fold.alerts.find(start, scanned, request.account_id, slot, request.limit, choice=choice)
         number = found[-1] + 1 if len(found) == request.limit else scanned
         return AlertsResult(

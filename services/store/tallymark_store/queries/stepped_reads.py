@@ -124,7 +124,7 @@ class Scan(Protocol):
 
     @property
     def reads_files(self) -> bool:
-        """Whether the next step may read files of the archive."""
+        """Whether the next step may wait for the disk."""
         ...
 
     def step(self, events_max: int) -> bool:
@@ -176,7 +176,7 @@ class SteppedRead(Generic[Answer_co]):
 
     @property
     def reads_files(self) -> bool:
-        """Whether the next step may read files of the archive: run it in a thread."""
+        """Whether the next step may wait for the disk: run it in a thread."""
         return next((scan.reads_files for scan in self.scans if not scan.done), False)
 
     def step(self, events_max: int = STEP_EVENTS) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import resource
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -24,6 +24,20 @@ Ints = npt.NDArray[np.int64]
 # The loop asks the system about so many ranges. A thread takes more, whose page faults are slow even without the disk.
 RANGES_MAX: Final = 16
 _PAGE_BYTES: Final = resource.getpagesize()
+
+
+class Loadable(Protocol):
+    """Parts of mapped files, as `Pages` has them."""
+
+    def __len__(self) -> int: ...
+
+    def are_loaded(self) -> bool:
+        """Return whether the loop may read the parts now."""
+        ...
+
+    def load(self) -> None:
+        """Read the parts from the disk, in a thread."""
+        ...
 
 
 class Pages:
@@ -74,11 +88,11 @@ def _page_numbers(view: npt.NDArray[Any], starts: Ints, ends: Ints) -> Ints:
     return np.unique(np.repeat(firsts - counts.cumsum() + counts, counts) + np.arange(counts.sum()))
 
 
-PageCheck = Callable[[Pages], None]
+PageCheck = Callable[[Loadable], None]
 """Raises `WouldWaitError` unless the pages may be read on the loop."""
 
 
-def check_loaded(pages: Pages) -> None:
+def check_loaded(pages: Loadable) -> None:
     """The `PageCheck` of a real process."""
     if not pages.are_loaded():
         raise WouldWaitError(pages.load)

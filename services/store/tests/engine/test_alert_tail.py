@@ -17,6 +17,7 @@ from tallymark_protocol.messages import StoreTail, TailResult
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, PeriodType
 from tallymark_store.engine import fold_scheduler
 from tallymark_store.engine.alert_tail import WAITING_MAX, Tail, share_out
+from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import POSITIONS_PER_S, AlertPositions
 from tallymark_store.partition.account_names import AccountNames
 
@@ -34,6 +35,8 @@ LONG_MS = 20_000
 
 class Records:
     """A partition with this number of alert records. Numbers stand for the records."""
+
+    files = AlertFiles(0)
 
     first = 0
 

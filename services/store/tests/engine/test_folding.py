@@ -30,6 +30,8 @@ class Pieces:
     """A partition with this number of records to fold, each of which takes a millisecond."""
 
     error = None
+    is_loading = False
+    loaded_end = 0
     high_watermark = 30
     fold = SimpleNamespace(applied=0)
 
@@ -265,7 +267,7 @@ async def test_a_slice_keeps_pace_with_a_flood_of_appends(records, folded):
     partition.applied = 0
     partition.high_watermark = 10_000 * records
 
-    def fold_items(items):
+    def fold_items(items, _check):
         partition.applied = items[-1].end_offset
         partition.fold_one()
 

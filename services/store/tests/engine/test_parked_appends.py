@@ -13,7 +13,7 @@ from tallymark_protocol.messages import Appended
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine import parked_appends
 from tallymark_store.wal.errors import WouldWaitError
-from tallymark_store.wal.pages import Pages
+from tallymark_store.wal.pages import Loadable, Pages
 
 from ..cluster_driver import Cluster
 from ..payload_builder import event
@@ -25,8 +25,8 @@ class HangingDisk:
     def __init__(self) -> None:
         self.may_go_on = threading.Event()
 
-    def check(self, pages: Pages) -> None:
-        if len(pages):
+    def check(self, pages: Loadable) -> None:
+        if isinstance(pages, Pages) and len(pages):
             raise WouldWaitError(self._wait)
 
     def _wait(self) -> None:

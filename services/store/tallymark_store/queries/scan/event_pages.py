@@ -178,8 +178,8 @@ class EventsScan:
 
     @property
     def reads_files(self) -> bool:
-        """Whether the next step may read files of the archive: run it in a thread."""
-        return self._archived is not None and not self.done
+        """Whether the next step may wait for the disk: run it in a thread."""
+        return not self.done and (self._archived is not None or self._cursor.may_wait)
 
     def _step_archived(self, archived: ArchivedEvents) -> bool:
         if archived.advance():

@@ -286,8 +286,10 @@ class TotalsScan:
 
     @property
     def reads_files(self) -> bool:
-        """Whether the next step may read files of the archive: run it in a thread."""
-        return self._archived is not None and not self._is_archived and not self.done
+        """Whether the next step may wait for the disk: run it in a thread."""
+        return not self.done and (
+            (self._archived is not None and not self._is_archived) or self._cursor.may_wait
+        )
 
     def _step_archived(self, archived: ArchivedRows, events_max: int) -> None:
         """Advance the archive's cursor for as long as `events_max` events take, at least once: each step is a way to a thread and back."""

@@ -19,8 +19,10 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_runtime.disk import FileMissingError
+from tallymark_runtime.disk.mappings import is_loaded
 from tallymark_store.wal import RECORD_HEADER_BYTES, DamagedError, RecordKind, Wal
 from tallymark_store.wal.format import salt_of, segment_name
+from tallymark_store.wal.pages import Pages
 
 ByteArray = npt.NDArray[np.uint8]
 IntArray = npt.NDArray[np.int64]
@@ -123,6 +125,19 @@ class RecordCursor:
         """Whether `next_run` has returned every record."""
         return self._next == len(self._segments)
 
+    @property
+    def may_wait(self) -> bool:
+        """Whether `next_run` may have to wait for the disk."""
+        if self.is_done:
+            return False
+        number = self._segments[self._next]
+        return not self._is_loaded(self._next, bisect.bisect_right(self._segments, number, self._next))
+
+    def _is_loaded(self, first: int, last: int) -> bool:
+        """Return whether records of one segment, and all bytes between them, are in the page cache."""
+        end = self._bodies[last - 1] + self._lengths[last - 1]
+        return is_loaded(self._views[self._segments[first]][self._bodies[first] : end])
+
     def rewind(self) -> None:
         """Begin again with the first record."""
         self._next = 0
@@ -145,6 +160,11 @@ class RecordCursor:
         )
         last = max(last, first + 1)
         data = self._views[number]
+        if not self._is_loaded(first, last):
+            # The checksums would wait for the disk with the interpreter's lock.
+            pages, bodies = Pages(), np.array(self._bodies[first:last])
+            pages.add(data, bodies - RECORD_HEADER_BYTES, bodies + self._lengths[first:last])
+            pages.load()
         if number != TAIL_SEGMENT:
             self._source.check(number, data, self._bodies[first:last], self._lengths[first:last])
         self._next = last

@@ -29,8 +29,6 @@ _VERDICTS: Final = 256  # a verdict is a byte
 class RefusedScan:
     """Counts refused events, in the records that were committed when it was made."""
 
-    reads_files = False
-
     def __init__(
         self, source: RecordSource, *, account: int, code: str, start_ns: int, end_ns: int, applied: int
     ) -> None:
@@ -45,6 +43,11 @@ class RefusedScan:
         self._match = np.zeros(METRIC_INDEXES, np.uint8)
         self.counts: IntArray = np.zeros(_VERDICTS, np.int64)
         self.done = not len(self._cursor)
+
+    @property
+    def reads_files(self) -> bool:
+        """Whether the next step may wait for the disk: run it in a thread."""
+        return not self.done and self._cursor.may_wait
 
     def step(self, events_max: int = RUN_EVENTS) -> bool:
         """Look at about `events_max` further events; return whether it is done.
