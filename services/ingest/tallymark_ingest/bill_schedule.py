@@ -1,11 +1,15 @@
 """A gateway's scheduled billing jobs: creates due adjustments every hour, and closes bills a set number of days after they end.
 
 Every gateway runs these jobs. A redundant run finds nothing to do, and isn't recorded in the audit log.
+
+The coordinator has the month at which the next closing begins, so a cluster that was off catches up. Without that record, only the
+two latest months are closed: months from before the setting was turned on stay open.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import logging
 from collections.abc import Awaitable, Callable
@@ -17,9 +21,12 @@ from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
+
+CLOSING_MONTH: Final = b"closing_month"  # the coordinator's key of a month's number, as text
 
 _REVIEW_S: Final = (
     3_600.0  # between two reviews: raw events are still there then, and senders still report the hours
@@ -33,14 +40,20 @@ class BillSchedule:
 
     Args:
         clock: tells the day.
+        coordinator: keeps how far the closing has come.
         connected: returns a client of this cluster.
         close_after_days: 0: bills are closed by hand only.
     """
 
     def __init__(
-        self, clock: Clock, connected: Callable[[], Awaitable[AsyncClient]], close_after_days: int
+        self,
+        clock: Clock,
+        coordinator: Coordinator,
+        connected: Callable[[], Awaitable[AsyncClient]],
+        close_after_days: int,
     ) -> None:
         self._clock = clock
+        self._coordinator = coordinator
         self._connected = connected
         self._days = close_after_days
         self._done_day = -1  # on which bills were last closed
@@ -48,7 +61,7 @@ class BillSchedule:
 
     def start(self) -> None:
         """Begin the schedule."""
-        jobs = [self._review, self._close_bills] if self._days else [self._review]
+        jobs = [self._review, self._close_bills if self._days else self._forget_month]
         self._tasks = [
             asyncio.get_running_loop().create_task(job(), context=contextvars.Context()) for job in jobs
         ]
@@ -68,7 +81,11 @@ class BillSchedule:
         day = self._clock.now_ns() // DAY_NS
         if self._days and day != self._done_day:
             client, month = await self._connected(), month_number((day - self._days) * DAY_NS - 1)
-            for one in (month - 1, month):
+            record = await self._coordinator.get(CLOSING_MONTH)
+            saved = int(record.value) if record is not None and record.value.isdigit() else None
+            for one in range(month - 1 if saved is None else min(saved, month - 1), month + 1):
+                if one < month and one != saved:
+                    await self._coordinator.put(CLOSING_MONTH, str(one).encode())
                 await client.operations._run(CloseRequest(one, days=self._days), _CALL_S)
             self._done_day = day
 
@@ -88,6 +105,12 @@ class BillSchedule:
                 await self.review()
             except TallymarkError as error:
                 _log.info("closed bills can't be reviewed at present: %s", error.message)
+
+    async def _forget_month(self) -> None:
+        """Keep the months in which the setting is off from being closed once it is on again."""
+        with contextlib.suppress(TallymarkError):  # the next start tries again
+            if await self._coordinator.get(CLOSING_MONTH) is not None:
+                await self._coordinator.delete(CLOSING_MONTH)
 
     async def _close_bills(self) -> None:
         pause_s = 1.0

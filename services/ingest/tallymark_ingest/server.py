@@ -121,7 +121,7 @@ class GatewayServer(HandlerBase):
         self._audited = AuditedChunks(self._calls.audit_log, coordinator, clock)
         self.cluster = self._calls.cluster
         self.test_clock = self._calls.test_clock
-        self.bills = BillSchedule(clock, self._calls.runner.connected, config.close_after_days)
+        self.bills = BillSchedule(clock, coordinator, self._calls.runner.connected, config.close_after_days)
         self._unimeter = UnimeterCalls(
             config.unimeter, guard.access, lambda: self.address, self._stores.nodes.inside
         )

@@ -1,5 +1,6 @@
 """All that follows an account's billing months follows their time of day."""
 
+import asyncio
 import contextlib
 import datetime as dt
 import json
@@ -27,8 +28,10 @@ from tallymark import (
     UniqueType,
     last_billing_period,
 )
+from tallymark_ingest.bill_schedule import BillSchedule
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.shared_scans import ScanPart
 
@@ -297,3 +300,23 @@ async def test_the_bills_of_many_anchors_share_their_scans(tmp_path, monkeypatch
                 key: total for key, total in expected.items() if key[1] == 0
             }  # a closed set has no groups
         assert {type(one) for one in scans} == {ScanPart}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("days_meanwhile", "first_closed"), [(1, 3), (0, 8)])
+async def test_automatic_closing_catches_up_unless_it_was_turned_off(
+    tmp_path, monkeypatch, days_meanwhile, first_closed
+):
+    async with site(tmp_path, close_after_days=1) as (_, client):
+        await define(client)
+        await client.ingest(calls(1))
+        await client.advance_clock(days=2)
+    with monkeypatch.context() as downtime:
+        downtime.setattr(BillSchedule, "close_due_bills", lambda _: asyncio.sleep(0))
+        downtime.setattr(BillSchedule, "next_closing_ns", lambda *_: TIME_END_NS)
+        async with site(tmp_path, close_after_days=days_meanwhile) as (_, client):
+            await client.advance_clock(months=6)
+    async with site(tmp_path, close_after_days=1) as (_, client):
+        await client.advance_clock()
+        states = {month: (await client.bill("acme", f"2027-{month:02}")).state for month in range(3, 9)}
+    assert states == {month: "closed" if month >= first_closed else "ended" for month in range(3, 9)}
