@@ -240,6 +240,7 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
         "caps",
         "plans",
         "voids",
+        "backdating",
         "corrections",
         "bills",
         "anchors",
@@ -249,7 +250,7 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
 )
 async def test_callers_are_measured(name: str) -> None:
     """Each row about keys, names, HTTP, grants, caps, plans, voids, corrections, bills, amounts and scaling has a figure, also with small loads."""
-    options = Options(seconds=1.0, accounts=3_000)
+    options = Options(seconds=1.0, accounts=3_000, account_events=100_000)
     rows = [row async for row in SCENARIOS[name](options)]
     assert rows
     assert all(any(map(str.isdigit, row.figure)) for row in rows)

@@ -777,6 +777,19 @@ class Signatures:
         self, scan: Pointer, events: Pointer, first: int, last: int, memo: Pointer, /
     ) -> int: ...
     def select_archived(self, events: Pointer, choice: Pointer, last: int, found: Pointer, /) -> int: ...
+    def choose_values(
+        self,
+        data: Pointer,
+        sets: Pointer,
+        count: int,
+        key: Pointer,
+        key_length: int,
+        texts: Pointer,
+        values: Pointer,
+        value_count: int,
+        found: Pointer,
+        /,
+    ) -> None: ...
     def parse_sets(
         self, data: Pointer, ends: Pointer, count: int, out: Pointer, room: int, bounds: Pointer, /
     ) -> int: ...

@@ -342,13 +342,39 @@ async def test_a_change_that_is_dated_back_by_a_minute_reads_the_events_of_that_
     await site.go_to(5, 20, 12, 1)
     read, values = [], ValuesScan.values
     monkeypatch.setattr(ValuesScan, "values", lambda self: read.append(values(self)) or read[-1])
-    monkeypatch.setattr(raw_reads, "_PAGE_EVENTS", 1)
+    monkeypatch.setattr(raw_reads, "_PAGE_VALUES", 1)
     await client.grant("acme", "api", 1_000, starts_at=at(5, 20, 12))
     assert (await site.left(), await site.month(5)) == (989, (111, 400))
     assert 5 <= sum(len(page.values) for page in read) < 10  # with those of the overage
     overage = "tallymark.overage.api"
     spans = (at(5, 1), at(5, 20, 12)), (at(5, 20, 12), at(6, 1))
     assert [(await client.query("acme", overage, span)).total for span in spans] == [400, 0]
+
+
+async def test_a_backdated_grant_takes_whole_days_from_cells_where_that_is_exact(site, monkeypatch):
+    client, dimension = site.client, DimensionFilter(key="size", values=["s"])
+    await client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM, filters=[dimension]))
+    draw = Draw("jobs", by="size", rates={"s": 2, "xl": 100}, otherwise=1)
+    await client.features.create(Feature("work", [draw], default=Allowance(0, limit="soft")))
+
+    def job(value, *time, size="s"):
+        return Event("acme", "jobs", value, at(5, *time), {"size": size}, id=f"job {value}")
+
+    await site.go_to(5, 2, 23, 30)
+    await client.ingest(job(1, 3, 0, 15))  # draws on the day before
+    await site.go_to(5, 20)
+    plain = [job(10 + day, day, 12) for day in range(3, 9)]
+    await client.ingest([*plain, job(-500, 5, 13), job(3, 6, 13, size="xl"), job(7, 7, 11), job(4, 19, 12)])
+    await client.void("acme", "jobs", id="job 7")
+    read, values = [], ValuesScan.values
+    monkeypatch.setattr(ValuesScan, "values", lambda self: read.append(values(self)) or read[-1])
+    await client.grant("acme", "work", 10_000, starts_at=at(5, 3))
+    found = await client.entitlement("acme", "work", period="2041-05")
+    assert (found.included, found.over) == (2 * sum(range(13, 19)) + 300 + 8, 2)
+    assert {14, 17, 18}.isdisjoint(value for page in read for value in page.values.tolist())
+    # A day's row is measured again where a later grant divides it.
+    await client.grant("acme", "work", 1_000, starts_at=at(5, 8, 6), expires_at=at(5, 9), id="short")
+    assert (await client.entitlement("acme", "work")).left == 10_000 - found.included + 36
 
 
 @pytest.mark.usefixtures("no_background")

@@ -168,6 +168,44 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
     }
 }
 
+/* Return the position of a text among ascending ones, plus one; 0 if it isn't among them. */
+static int64_t position_of(
+    const uint8_t *text, int64_t length, const uint8_t *texts, const tm_interval *values, int64_t count) {
+    for (int64_t low = 0, high = count; low < high;) {
+        int64_t middle = (low + high) >> 1, other = values[middle].end - values[middle].start;
+        int64_t order = memcmp(text, texts + values[middle].start, (size_t)min_i64(length, other));
+        if (order == 0) order = length - other;
+        if (order == 0) return middle + 1;
+        if (order > 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return 0;
+}
+
+void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
+    int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count, int64_t *found) {
+    enum { REMEMBERED = 256 }; /* most events share their set with an earlier one */
+    int64_t earlier[REMEMBERED] = {0};
+    for (int64_t i = 0; i < count; i++) {
+        int64_t *known = &earlier[mix64((uint64_t)sets[i].start) % REMEMBERED];
+        if (*known < i && sets[*known].start == sets[i].start && sets[*known].end == sets[i].end) {
+            found[i] = found[*known];
+            continue;
+        }
+        *known = i;
+        found[i] = 0;
+        for (int64_t at = sets[i].start; at < sets[i].end;) {
+            property one = property_at(data, at);
+            if (one.key.end - one.key.start == key_length && equal_bytes(data + one.key.start, key, key_length))
+                found[i] =
+                    position_of(data + one.value.start, one.value.end - one.value.start, texts, values, value_count);
+            at = one.value.end;
+        }
+    }
+}
+
 int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
     const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match, int64_t *counts) {
     for (int64_t r = 0; r < record_count; r++) {

@@ -1798,6 +1798,10 @@ TM_LONG int64_t tm_scan_archived(
 /* Collect the wanted rows below the offset `last`, as (offset, row). Return how many. */
 TM_LONG int64_t tm_select_archived(
     const tm_archived_events *events, const tm_event_choice *choice, int64_t last, tm_hit *found);
+/* Write for each of some property sets, in the log's form, which of the ascending `values` a key has there: its position plus one,
+ * or 0. In record_scans.c. */
+TM_LONG void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
+    int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count, int64_t *found);
 /* Bring property sets from JSON back to the log's form. Text k lies between two of the ends; set k + 1 gets its bounds, and
  * set 0 is that of no properties. Return the bytes written, -1 if a text is none of ours. */
 TM_LONG int64_t tm_parse_sets(

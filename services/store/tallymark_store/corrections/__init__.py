@@ -12,6 +12,7 @@
     recounts          recounts cells up to the end of the log
     metrics           the metrics that a correction affects
     ledger_recounts   recounts the ledger; `usage_rows` measures raw events for it, and `event_costs` prices them
+    whole_days        the days of a measurement that cells have
 
 `fold.corrections` holds the state, and `fold.correction_steps` defines the records.
 """

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -33,51 +34,76 @@ class Costs(NamedTuple):
         """Return some of the events."""
         return Costs._make(column[chosen] for column in self)
 
-    def total(self, first: int, end: int) -> int:
-        """Return the sum of a range of amounts, which may need more than 64 bits."""
-        amounts = self.amounts[first:end]
-        return (int((amounts >> 32).sum()) << 32) + int((amounts & 0xFFFFFFFF).sum())
+    def where(self, is_chosen: npt.NDArray[np.bool_]) -> Costs:
+        """Return `only`, without copies where all events are chosen."""
+        return self if is_chosen.all() else self.only(is_chosen)
 
 
 def as_counted(events: Values, standing: Standing) -> Values:
     """Return the events that count by all corrections, with the values by which they count."""
-    values, counts = events.values.copy(), ~are_among(events.offsets, standing.skipped)
+    skipped = _between(standing.skipped, events.offsets)
+    if not len(skipped):
+        return events
+    values, counts = events.values.copy(), ~are_among(events.offsets, skipped)
     if standing.values and not counts.all():
         sealed = np.array(sorted(standing.values, key=lambda row: row[SealedValue.OFFSET]), np.int64)
         offsets = sealed[:, SealedValue.OFFSET]
         has_value = ~counts & are_among(events.offsets, offsets)
         values[has_value] = sealed[offsets.searchsorted(events.offsets[has_value]), SealedValue.VALUE]
         counts |= has_value
-    offsets, stored_ns, accounts, _, times_ns, sets, properties = events
-    return Values(
-        offsets[counts],
-        stored_ns[counts],
-        accounts[counts],
-        values[counts],
-        times_ns[counts],
-        sets[counts],
-        properties,
-    )
+    return Values._make(column[..., counts] for column in events._replace(values=values))
+
+
+def _between(ascending: Ints, numbers: Ints) -> Ints:
+    """Return those of some ascending numbers that lie from the lowest to the highest of others."""
+    if not len(ascending) or not len(numbers):
+        return ascending[:0]
+    return ascending[
+        ascending.searchsorted(numbers.min()) : ascending.searchsorted(numbers.max(), side="right")
+    ]
 
 
 def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) -> Costs:
-    """Return the costs of those of a slot's events that have used a feature."""
-    times_ns = np.minimum(events.times_ns, events.stored_ns).clip(0)
-    instants, offsets = (np.array(one, np.int64) for one in versions.bounds(slot.metric_uid))
-    keys = events.sets * (len(instants) + 1) + instants.searchsorted(times_ns, side="right")
-    keys = keys * (len(offsets) + 1) + offsets.searchsorted(events.offsets, side="right")
-    _, firsts, kinds = np.unique(keys, return_index=True, return_inverse=True)
-    charges = np.zeros((len(firsts), 3), np.int64)  # by kind: the rate, and the last two fields of `Costs`
-    for kind, first in enumerate(firsts.tolist()):
-        when = events.offsets.item(first), events.times_ns.item(first), events.stored_ns.item(first)
-        unit = Usage(slot.metric_uid, slot.source, *when, 1, events.properties[events.sets.item(first)])
-        if (charge := versions.charge_of(unit)) is not None and charge.place == place:
-            charges[kind] = charge.cost, charge.source, charge.precedes_feature
-    rates, sources, precedes = charges[kinds].T
-    values = events.values.clip(0) if slot.has_values else np.ones_like(rates)
-    amounts = np.where(values > limits.VALUE_MAX // rates.clip(1), limits.VALUE_MAX, values * rates)
-    times_ns = np.where(sources == BEFORE_BOOKS, events.stored_ns, times_ns)
-    return Costs(events.accounts, times_ns, amounts, sources, precedes).only(amounts > 0)
+    """Return the costs of those of a slot's events that have used a feature. Their choices are those of `Versions.prices`."""
+    times_ns, prices = np.minimum(events.times_ns, events.stored_ns).clip(0), versions.prices(slot.metric_uid)
+    traits = [*events.choices]
+    for bounds, numbers in zip(versions.bounds(slot.metric_uid), (times_ns, events.offsets), strict=True):
+        if len(within := _between(np.array(bounds, np.int64), numbers)):
+            traits.append(within.searchsorted(numbers, side="right"))
+    kinds, samples = _kinds(traits, len(times_ns))
+    charges = np.zeros((3, len(samples)), np.int64)  # by kind: the rate, and the last two fields of `Costs`
+    for kind, sample in enumerate(samples.tolist()):
+        when = events.offsets.item(sample), events.times_ns.item(sample), events.stored_ns.item(sample)
+        chosen = zip(prices.items(), events.choices[:, sample].tolist(), strict=True)
+        properties = {key: values[choice - 1] for (key, values), choice in chosen if choice}
+        charge = versions.charge_of(Usage(slot.metric_uid, slot.source, *when, 1, properties))
+        if charge is not None and charge.place == place:
+            charges[:, kind] = charge.cost, charge.source, charge.precedes_feature
+    rates, sources, precedes = (
+        np.broadcast_to(row[0], len(kinds)) if len(set(row.tolist())) == 1 else row[kinds] for row in charges
+    )
+    values = events.values.clip(0) if slot.has_values else np.ones_like(times_ns)
+    amounts = values * rates
+    if int(values.max(initial=0)) * int(charges[0].max(initial=0)) > limits.VALUE_MAX:
+        amounts[values > limits.VALUE_MAX // rates.clip(1)] = limits.VALUE_MAX
+    if BEFORE_BOOKS in charges[1]:
+        times_ns = np.where(sources == BEFORE_BOOKS, events.stored_ns, times_ns)
+    return Costs(events.accounts, times_ns, amounts, sources, precedes).where(amounts > 0)
+
+
+def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
+    """Give events with the same traits, which are small numbers, the same number. Return these numbers, and an event of each."""
+    kinds, samples = np.zeros(count, np.int64), np.zeros(min(count, 1), np.int64)
+    for trait in traits if count else ():
+        keys = trait * len(samples) + kinds
+        size = int(keys.max()) + 1
+        if size > count:
+            _, samples, kinds = np.unique(keys, return_index=True, return_inverse=True)
+        else:  # without sorting
+            last = np.full(size, -1, np.int64)
+            last[keys] = np.arange(count)
+            samples, kinds = last[last >= 0], ((last >= 0).cumsum() - 1)[keys]
+    return kinds, samples
 
 
 def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequence[EventRecord]) -> Costs:
@@ -104,13 +130,39 @@ def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequen
 
 
 def by_account(costs: Costs, times: Mapping[int, Period]) -> Iterator[tuple[int, Costs]]:
-    """Yield some accounts with their costs within a range, in the order of time."""
-    costs = costs.only(np.lexsort((costs.times_ns, costs.accounts)))
-    accounts, firsts, counts = np.unique(costs.accounts, return_index=True, return_counts=True)
-    for account, first, count in zip(
-        accounts.view(np.uint64).tolist(), firsts.tolist(), counts.tolist(), strict=True
-    ):
-        if account in times:
-            bounds = [times[account].start_ns, times[account].end_ns]
-            start, end = (costs.times_ns[first : first + count].searchsorted(bounds) + first).tolist()
-            yield account, costs.only(slice(start, end))
+    """Yield some accounts with their costs within a range, in no order."""
+    for account, own in runs_of(costs, costs.accounts):
+        if (period := times.get(account & limits.ACCOUNT_ID_MAX)) is not None:
+            is_within = (own.times_ns >= period.start_ns) & (own.times_ns < period.end_ns)
+            yield account & limits.ACCOUNT_ID_MAX, own.where(is_within)
+
+
+def runs_of(costs: Costs, keys: Ints) -> Iterator[tuple[int, Costs]]:
+    """Yield each key with the costs of the events that have it."""
+    if (keys[1:] < keys[:-1]).any():
+        order = keys.argsort(kind="stable")
+        costs, keys = costs.only(order), keys[order]
+    firsts = [0, *(np.flatnonzero(keys[1:] != keys[:-1]) + 1).tolist()] if len(keys) else []
+    for first, end in itertools.pairwise([*firsts, len(keys)]):
+        yield keys.item(first), costs.only(slice(first, end))
+
+
+def by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[int, int, int]]:
+    """Yield the first time, the last time and the sum of the costs in each interval. `end_at` returns an instant's interval's end."""
+    if not len(costs.times_ns):
+        return
+    first_ns, last_ns = int(costs.times_ns.min()), int(costs.times_ns.max())
+    if last_ns < end_at(first_ns):  # as in most pages of a busy account
+        yield first_ns, last_ns, _sum_of(costs.amounts)
+        return
+    order = costs.times_ns.argsort()
+    times_ns, amounts, first = costs.times_ns[order], costs.amounts[order], 0
+    while first < len(times_ns):
+        end = int(times_ns.searchsorted(end_at(times_ns.item(first))))
+        yield times_ns.item(first), times_ns.item(end - 1), _sum_of(amounts[first:end])
+        first = end
+
+
+def _sum_of(amounts: Ints) -> int:
+    """Return a sum that may need more than 64 bits."""
+    return (int((amounts >> 32).sum()) << 32) + int((amounts & 0xFFFFFFFF).sum())

@@ -36,8 +36,13 @@ class StoreReads(Protocol):
     def now_ns(self, partition: Partition) -> int:
         """Return the present by a partition's log."""
 
-    def run(self, partition: Partition, plan: Callable[[], SteppedRead[Answer]]) -> Awaitable[Answer]:
-        """Plan a read, and run it in steps."""
+    def run(
+        self,
+        partition: Partition,
+        plan: Callable[[], SteppedRead[Answer]],
+        first: SteppedRead[Answer] | None = None,
+    ) -> Awaitable[Answer]:
+        """Run a read in steps. `plan` makes it unless `first` is given, and again after an archive's file was found damaged."""
 
 
 def times_of(events: Iterable[Held]) -> tuple[int, int]:

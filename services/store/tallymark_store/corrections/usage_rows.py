@@ -1,7 +1,7 @@
 """Measures raw events as ledger usage rows, for a recount whose rows span a change of a grant (ADR 35).
 
 Only the events from the change on are read. What a row has beyond these is its **head**, and lies before the change. A change
-that is dated back by a minute therefore reads a minute's events.
+that is dated back by a minute therefore reads a minute's events. Whole days come from their cells where that is exact (`whole_days`).
 
 A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and subtracts the rows as they
 were at that offset.
@@ -12,33 +12,44 @@ from __future__ import annotations
 import asyncio
 from collections import Counter as Sums
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.corrections.event_costs import Costs, as_counted, by_account, costs_of, voided_costs
+from tallymark_store.corrections.event_costs import (
+    Costs,
+    as_counted,
+    by_account,
+    by_interval,
+    costs_of,
+    runs_of,
+    voided_costs,
+)
 from tallymark_store.corrections.plans import Standing, standing_of
+from tallymark_store.corrections.whole_days import Amount, DayCosts, posted_amount, whole_days
 from tallymark_store.corrections.work import Tools
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.tables import Rows, Tables
 from tallymark_store.ledger.usage_rows import UsageRow, read_usage_row
 from tallymark_store.ledger.versions import OWN, UNMEASURED, UsageSlot
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.raw_reads import Page, RawReads, Window
+from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.event_pages import EventsScan
-from tallymark_store.queries.scan.value_pages import ValuesScan
+from tallymark_store.queries.scan.value_pages import Values
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _ALONE_MAX: Final = 16  # accounts whose events are read one by one; for more, one scan reads everybody's
 _ACCOUNTS_A_TURN: Final = 50
 
-_Amounts = list[tuple[int, int, Costs]]  # an account, a source, and its events in the order of time
+_Amounts = list[tuple[int, int, Costs]]  # an account, a source, and its events
 
 
 class Measurement:
@@ -75,51 +86,102 @@ class Measurement:
         offload = self._tools.offload
         await offload(self._subtract_stored)
         standing = await offload(standing_of, self._corrections)
-        await self._measure_posted()
+        await self._measure_posted(standing)
         for slot, usage in self._slots.items():
-            async for page in self._values(
-                slot, self._times, has_properties=self._versions.has_prices(usage.metric_uid)
-            ):
+            days = DayCosts(self._partition.fold, self._versions, self._place, slot, usage)
+            windows = self._add_days(slot, self._times, standing, days.dimensions, days, usage.source, "cost")
+            async for page in self._values(slot, windows, self._versions.prices(usage.metric_uid)):
                 await self._add(await offload(self._costs, usage, page, standing), "cost")
         for slot, usage in self._voids.items():
-            async for copies in self._pages(partial(_events, slot), self._times):
-                costs = await offload(voided_costs, self._versions, self._place, usage, copies.events)
+            async for copies in self._events(slot):
+                costs = await offload(voided_costs, self._versions, self._place, usage, copies)
                 await self._add(await offload(self._within, costs), "cost")
         await offload(self._add_heads)
         return self._rows
 
-    async def _measure_posted(self) -> None:
+    async def _measure_posted(self, standing: Standing) -> None:
         """Move the overage of the subtracted rows to the times of its events."""
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
         for slot, field in zip(self._posting_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
-                async for page in self._values(slot, times, has_properties=False):
+                windows = self._add_days(slot, times, standing, [], posted_amount, OWN, field)
+                async for page in self._values(slot, windows, {}):
                     await self._add(await self._tools.offload(_posted, page, times), field)
 
-    def _values(
-        self, slot: int, times: Mapping[int, Period], *, has_properties: bool
-    ) -> AsyncIterator[ValuesScan]:
-        return self._pages(lambda raw, window: raw.values(slot, window, has_properties=has_properties), times)
-
-    async def _pages(
-        self, read: Callable[[RawReads, Window], SteppedRead[Page]], times: Mapping[int, Period]
-    ) -> AsyncIterator[Page]:
-        """Yield a metric's events in some accounts' ranges, and perhaps other events."""
-        reads, periods = self._tools.reads, times.values()
-
-        def plan(window: Window) -> SteppedRead[Page]:
-            return read(reads.of(self._partition).raw, window)
-
+    def _windows(self, times: Mapping[int, Period]) -> Iterator[Window]:
+        """Yield windows that have the events in some accounts' ranges, and perhaps other events."""
+        periods = times.values()
         everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
         for account, period in (times if len(times) <= _ALONE_MAX else everybody).items():
             # An event that is timed ahead draws at the time of its storing.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
+            yield Window(account, bounds, (0, self._end))
+
+    def _add_days(
+        self,
+        slot: int,
+        times: Mapping[int, Period],
+        standing: Standing,
+        dimensions: list[int],
+        amount_of: Amount,
+        source: int,
+        field: str,
+    ) -> Iterator[Window]:
+        """Add rows for the whole days that cells have, in one field. Yield the windows of all other events."""
+        partition = self._partition
+        for window in self._windows(times):
+            account, (start_ns, end_ns), runs = window.account, window.times, []
+            if account is not None and self._are_cells_current(standing):
+                end_at = partial(_interval_end, AccountGrants(partition.judged.ledger, account, self._place))
+                runs = whole_days(
+                    partition.fold, account, slot, times[account], dimensions, amount_of, end_at
+                )
+            raw, later = self._tools.reads.of(partition).raw, (self._end, partition.fold.applied)
+            windows = []
+            for run in runs:
+                days = run[0].day.start_ns, run[-1].day.end_ns
+                if not raw.may_have_events(Window(account, days, later)):
+                    self._rows[account or 0] += [
+                        UsageRow(one.first_ns, one.last_ns + 1, one.last_ns, source, 0)._replace(
+                            **{field: one.amount}
+                        )
+                        for one in run
+                        if one.amount
+                    ]
+                    windows.append(window._replace(times=(start_ns, days[0])))
+                    start_ns = days[1]
+            yield from (*windows, window._replace(times=(start_ns, end_ns)))
+
+    def _are_cells_current(self, standing: Standing) -> bool:
+        """Return whether the cells have the events that count for the measurement, and only later records besides."""
+        partition = self._partition
+        return (
+            self._place in partition.judged.ledger.versions.beginnings
+            and partition.index.log_start <= self._end
+            and not standing.values
+            and np.array_equal(standing.skipped, partition.fold.corrections.out)
+        )
+
+    async def _values(
+        self, slot: int, windows: Iterable[Window], choices: Mapping[str, Sequence[str]]
+    ) -> AsyncIterator[Values]:
+        reads, partition = self._tools.reads, self._partition
+        for window in windows:
+            scan = reads.of(partition).raw.values(slot, window, choices)
+            while not scan.is_over:
+                yield await reads.run(partition, _give_up, SteppedRead([scan], scan.values))
+
+    async def _events(self, slot: int) -> AsyncIterator[list[EventRecord]]:
+        reads, partition = self._tools.reads, self._partition
+
+        def plan(window: Window) -> SteppedRead[EventsScan]:
+            return reads.of(partition).raw.events(slot, window)
+
+        for window in self._windows(self._times):
             first: int | None = 0
             while first is not None:
-                page = await reads.run(
-                    self._partition, partial(plan, Window(account, bounds, (first, self._end)))
-                )
-                yield page
+                page = await reads.run(partition, partial(plan, window._replace(offsets=(first, self._end))))
+                yield page.events
                 first = page.next_offset
 
     def _subtract_stored(self) -> None:
@@ -169,17 +231,18 @@ class Measurement:
                 time_ns = last_ns if heads else period.end_ns - 1
                 rows.append(UsageRow(time_ns, time_ns, time_ns, OWN, 0, over, withheld))
 
-    def _costs(self, usage: UsageSlot, page: ValuesScan, standing: Standing) -> _Amounts:
-        return self._within(costs_of(self._versions, self._place, usage, as_counted(page.values(), standing)))
+    def _costs(self, usage: UsageSlot, page: Values, standing: Standing) -> _Amounts:
+        return self._within(costs_of(self._versions, self._place, usage, as_counted(page, standing)))
 
     def _within(self, costs: Costs) -> _Amounts:
         """Return the costs in the accounts' ranges that belong into usage rows."""
         found: _Amounts = []
         for account, own in by_account(costs, self._times):
             measured_ns = self._measured_ns[account] or TIME_END_NS
-            counted = own.only((own.precedes_feature == 0) | (own.times_ns.clip(1) >= measured_ns))
-            sources = np.unique(counted.sources).tolist()
-            found += [(account, source, counted.only(counted.sources == source)) for source in sources]
+            counted = own
+            if own.precedes_feature.any():
+                counted = own.only((own.precedes_feature == 0) | (own.times_ns.clip(1) >= measured_ns))
+            found += [(account, source, some) for source, some in runs_of(counted, counted.sources)]
         return found
 
     async def _add(self, found: _Amounts, field: str) -> None:
@@ -189,20 +252,19 @@ class Measurement:
                 await asyncio.sleep(0)
             if self._place not in self._partition.judged.ledger.versions.beginnings:
                 return  # the feature is deleted
-            terms, first = AccountGrants(self._partition.judged.ledger, account, self._place), 0
-            while first < len(costs.times_ns):
-                time_ns = costs.times_ns.item(first)
-                end = int(
-                    costs.times_ns.searchsorted(terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns)
-                )
-                last_ns = costs.times_ns.item(end - 1)
-                row = UsageRow(time_ns, last_ns + 1, last_ns, source, 0)
-                self._rows[account].append(row._replace(**{field: costs.total(first, end)}))
-                first = end
+            terms = AccountGrants(self._partition.judged.ledger, account, self._place)
+            for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, terms)):
+                row = UsageRow(first_ns, last_ns + 1, last_ns, source, 0)
+                self._rows[account].append(row._replace(**{field: total}))
 
 
-def _events(slot: int, raw: RawReads, window: Window) -> SteppedRead[EventsScan]:
-    return raw.events(slot, window)
+def _interval_end(terms: AccountGrants, time_ns: int) -> int:
+    return terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns
+
+
+def _give_up() -> NoReturn:
+    """Stand for a new plan, which a scan can't have after some of its pages: the whole measurement has to be repeated."""
+    raise UnavailableError("a file of the archive was damaged while usage was being measured: try again")
 
 
 def _rows_of(tables: Tables, accounts: Sequence[int], place: int) -> Rows:
@@ -219,9 +281,8 @@ def _rows_of(tables: Tables, accounts: Sequence[int], place: int) -> Rows:
     return usages.take(rows)
 
 
-def _posted(page: ValuesScan, times: Mapping[int, Period]) -> _Amounts:
+def _posted(events: Values, times: Mapping[int, Period]) -> _Amounts:
     """Return the amounts of postings within their accounts' ranges."""
-    events = page.values()
     zeros = np.zeros_like(events.values)
     posted = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).only(events.values != 0)
     return [(account, OWN, own) for account, own in by_account(posted, times)]

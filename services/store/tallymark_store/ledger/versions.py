@@ -167,14 +167,14 @@ class Versions:
         rates = self.rates.get(metric_uid, ())
         return next((rate for rate in reversed(rates) if rate.since_ns <= time_ns), Rate(ALWAYS_NS, -1))
 
-    def has_prices(self, metric_uid: int) -> bool:
-        """Return whether the rate of a metric's events has ever depended on their properties."""
-        return any(
-            draw.by is not None
-            for _, record in self._log
-            for uid, draw in zip(record.metrics, record.feature.draws, strict=False)
-            if uid == metric_uid
-        )
+    def prices(self, metric_uid: int) -> dict[str, list[str]]:
+        """Return by dimension the values that have ever had a rate of their own for a metric's events."""
+        found: dict[str, list[str]] = {}
+        for _, record in self._log:
+            for uid, draw in zip(record.metrics, record.feature.draws, strict=False):
+                if uid == metric_uid and draw.by is not None:
+                    found[draw.by] = sorted({*found.get(draw.by, ()), *draw.rates})
+        return found
 
     def bounds(self, metric_uid: int) -> tuple[list[int], list[int]]:
         """Return the event times and the offsets between which `charge_of` treats a metric's events alike; ascending."""

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from tallymark_store.fold import Fold
 from tallymark_store.fold.correction_steps import Ints
@@ -17,9 +16,10 @@ from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.scan.value_pages import ValuesScan
 from tallymark_store.queries.stepped_reads import SteppedRead
 
-Page = TypeVar("Page", bound=EventsScan)
-
 _PAGE_EVENTS: Final = 100_000
+_PAGE_VALUES: Final = (
+    60_000  # less than a row group of the archive, whose columns then make a page as they are
+)
 _PAGE_BYTES: Final = 64 * 1024 * 1024
 _UNIQUES_MAX: Final = 8 << 20
 
@@ -50,14 +50,7 @@ class RawReads:
 
     def events(self, slot: int, window: Window) -> SteppedRead[EventsScan]:
         """Prepare the first page of a window's events."""
-        return self._page(EventsScan, slot, window)
-
-    def values(self, slot: int, window: Window, *, has_properties: bool) -> SteppedRead[ValuesScan]:
-        """Prepare the first page of a window's events, as columns."""
-        return self._page(partial(ValuesScan, has_properties=has_properties), slot, window)
-
-    def _page(self, make: Callable[..., Page], slot: int, window: Window) -> SteppedRead[Page]:
-        scan = make(
+        scan = EventsScan(
             self._source,
             account=window.account,
             metric=self._questions.metric(slot),
@@ -70,6 +63,19 @@ class RawReads:
             archived=self._archive(),
         )
         return SteppedRead([scan], lambda: scan)
+
+    def values(self, slot: int, window: Window, choices: Mapping[str, Sequence[str]]) -> ValuesScan:
+        """Prepare to read a window's events as columns."""
+        return ValuesScan(
+            self._source,
+            account=window.account,
+            metric=self._questions.metric(slot),
+            times=window.times,
+            offsets=window.offsets,
+            limit=_PAGE_VALUES,
+            archived=self._archive(),
+            choices=choices,
+        )
 
     def totals(
         self,

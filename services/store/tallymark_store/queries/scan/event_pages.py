@@ -66,6 +66,8 @@ class EventsScan:
         archived: Archived | None = None,
         wanted: Collection[int] | None = None,
         event_ids: Sequence[bytes] = (),
+        hits: int | None = None,
+        reads_archive: bool = True,
     ) -> None:
         """Prepare to read events timed in [start_ns, end_ns) at offsets [from_offset, applied).
 
@@ -82,6 +84,8 @@ class EventsScan:
             archived: the archive, which is read below its end offset in place of the log.
             wanted: the uids of metrics, where the caller chooses theirs from the events of all; None: it wants every event.
             event_ids: only events with one of these canonical ids, if there are any.
+            hits: how many events of the log one step may find; None: as many as it can make objects of.
+            reads_archive: False: the caller reads the archive at `archived_offsets`.
         """
         assert limit > 0, "a page has room for an event"
         first, last = from_offset, applied
@@ -101,7 +105,8 @@ class EventsScan:
                 else_ask="totals are kept",
             )
         self._archived: ArchivedEvents | None = None
-        if archived is not None and first < min(last, split):
+        self.archived_offsets = first, min(last, split)
+        if archived is not None and first < min(last, split) and reads_archive:
             self._archived = archived.events(
                 uid=None if metric is None else metric.uid,
                 account=account,
@@ -133,8 +138,8 @@ class EventsScan:
             first_offset=max(from_offset, split),
         )
         self._match = np.zeros(METRIC_INDEXES, np.uint8)
-        self._hits = np.zeros((_HITS if event_ids else min(_HITS, limit + 1), 2), np.int64)
-        self._described = np.zeros((len(self._hits), EventParts.WORDS), np.int64)
+        self._hits = np.empty((hits or (_HITS if event_ids else min(_HITS, limit + 1)), 2), np.int64)
+        self._described = np.empty((len(self._hits), EventParts.WORDS), np.int64)
         self._state = np.zeros(ScanState.WORDS, np.int64)
         self._run: tuple[ByteArray, IntArray] | None = None
         self.events: list[EventRecord] = []
@@ -203,7 +208,8 @@ class EventsScan:
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
         is_below = described[:, EventParts.OFFSET] < self._end_offset  # a record may reach beyond the end
-        is_full = self._take_described(data, described[is_below & have_id(self._event_ids, data, described)])
+        is_wanted = is_below & have_id(self._event_ids, data, described)
+        is_full = self._take_described(data, described if is_wanted.all() else described[is_wanted])
         return is_full or not is_below.all()
 
     def _take_described(self, data: ByteArray, described: IntArray) -> bool:

@@ -1,16 +1,18 @@
-"""Pages through raw events as `event_pages` does, and returns their numbers as columns in place of objects."""
+"""Reads the numbers of raw events as columns, page by page and in any order. No Python runs for each event."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from tallymark_core.layouts import EventParts
-from tallymark_protocol.chunks.payload import parse_properties
-from tallymark_protocol.chunks.sections import property_set
+from tallymark_core.library import core
+from tallymark_store.queries.scan.archived_rows import Archived, ArchivedRows, Columns
 from tallymark_store.queries.scan.event_pages import EventsScan
-from tallymark_store.queries.scan.record_source import ByteArray, IntArray
+from tallymark_store.queries.scan.record_source import ByteArray, IntArray, RecordSource
+from tallymark_store.queries.scan.scanned_metric import ScanMetric
 
 _FIELDS: Final = [
     EventParts.OFFSET,
@@ -19,69 +21,168 @@ _FIELDS: Final = [
     EventParts.VALUE,
     EventParts.TIME,
 ]
+_HITS: Final = 16_384  # events of the log that one step takes
 
 
 class Values(NamedTuple):
-    """Events of a metric with numbers, in log order."""
+    """Events of a metric with numbers."""
 
     offsets: IntArray
     stored_ns: IntArray
     accounts: IntArray  # as signed words
     values: IntArray
     times_ns: IntArray
-    sets: IntArray  # positions in `properties`
-    properties: list[dict[str, str]]
+    choices: (
+        IntArray  # a row for each key that was asked for: the position of the event's value, plus one; else 0
+    )
 
 
-class ValuesScan(EventsScan):
-    """Reads a page of values in steps. Unless it `has_properties`, all events seem to have none."""
+class _Choice:
+    """A key of properties, and the values of it that are told apart."""
 
-    def __init__(self, *args: Any, has_properties: bool, **named: Any) -> None:
-        super().__init__(*args, **named)
-        self._has_properties = has_properties
-        self._tables: list[IntArray] = []  # of the events in the log, with the columns of `Values`
-        self._count = 0  # of these events
-        self._sets = {b"": 0}  # their positions, by encoded set of properties
+    def __init__(self, key: str, values: Sequence[str]) -> None:
+        encoded = [value.encode() for value in values]
+        order = sorted(range(len(values)), key=encoded.__getitem__)
+        ends = np.cumsum([0, *(len(encoded[place]) for place in order)], dtype=np.int64)
+        self._key = key.encode()
+        self._texts = b"".join(encoded[place] for place in order)
+        self._bounds = np.column_stack([ends[:-1], ends[1:]])
+        self._positions = np.array([0, *(place + 1 for place in order)], np.int64)
 
-    def values(self) -> Values:
-        """Return the page."""
-        archived = [
-            (
-                *(
-                    one.offset,
-                    one.append_time_ns,
-                    np.uint64(one.account_id).view(np.int64),
-                    one.value,
-                    one.event_time_ns,
-                ),
-                self._position(property_set(one.properties.items())) if self._has_properties else 0,
-            )
-            for one in self.events
-        ]
-        table = np.concatenate([np.array(archived, np.int64).reshape(-1, len(_FIELDS) + 1), *self._tables])
-        offsets, stored_ns, accounts, values, times_ns, sets = np.ascontiguousarray(table.T)
-        properties = [parse_properties(one) if one else {} for one in self._sets]
-        return Values(offsets, stored_ns, accounts, values, times_ns, sets, properties)
+    def of(self, data: ByteArray, sets: IntArray) -> IntArray:
+        """Return `Values.choices` for some sets of properties, given their starts and ends."""
+        found = np.empty(len(sets), np.int64)
+        core.choose_values(
+            data, np.ascontiguousarray(sets), len(sets), self._key, len(self._key), self._texts, self._bounds,
+            len(self._bounds), found,
+        )  # fmt: skip
+        return self._positions[found]
+
+
+class _LoggedEvents(EventsScan):
+    """Hands the `EventParts` of the log's events to a function, and leaves the archive to its caller."""
+
+    def __init__(
+        self, take: Callable[[ByteArray, IntArray], None], source: RecordSource, **named: Any
+    ) -> None:
+        super().__init__(source, **named, hits=_HITS, reads_archive=False)
+        self._take = take
 
     def _take_described(self, data: ByteArray, described: IntArray) -> bool:
-        if len(described) and (self._count >= self._limit or self._bytes_left < 0):
-            self.next_offset = int(described[0, EventParts.OFFSET])
-            return True
-        sets = np.zeros(len(described), np.int64)
-        if self._has_properties:
-            starts, firsts, sets = np.unique(
-                described[:, EventParts.PROPERTIES_START], return_index=True, return_inverse=True
-            )
-            spans = zip(starts.tolist(), described[firsts, EventParts.PROPERTIES_END].tolist(), strict=True)
-            sets = np.array([self._position(data[start:end].tobytes()) for start, end in spans], np.int64)[
-                sets
-            ]
-        self._tables.append(np.column_stack([described[:, _FIELDS], sets]))
-        self._count += len(described)
+        self._take(data, described)
         return False
 
-    def _position(self, encoded: bytes) -> int:
-        if encoded not in self._sets:
-            self._sets[encoded] = len(self._sets)
-            self._bytes_left -= len(encoded)
-        return self._sets[encoded]
+
+class ValuesScan:
+    """Reads the events of a metric in steps: `step` until it is `done`, take `values`, and go on until it `is_over`.
+
+    The arguments are those of `EventsScan`, with `limit` for about how many events a page has. `choices` has by key the
+    values of properties that `Values.choices` tells apart; the keys are dimensions.
+    """
+
+    def __init__(
+        self,
+        source: RecordSource,
+        *,
+        account: int | None,
+        metric: ScanMetric,
+        times: tuple[int, int],
+        offsets: tuple[int, int],
+        limit: int,
+        archived: Archived | None,
+        choices: Mapping[str, Sequence[str]],
+    ) -> None:
+        self._account, self._uid, self._times, self._limit = account, metric.uid, times, limit
+        self._choices = [_Choice(key, values) for key, values in choices.items()]
+        self._pieces: list[Values] = []
+        self._count = 0  # of their events
+        self._log = _LoggedEvents(
+            self._take_logged,
+            source,
+            account=account,
+            metric=metric,
+            start_ns=times[0],
+            end_ns=times[1],
+            from_offset=offsets[0],
+            applied=offsets[1],
+            archived=archived,
+        )
+        self._rows: ArchivedRows | None = None
+        first, last = self._log.archived_offsets
+        if archived is not None and first < last:
+            self._rows = archived.rows(
+                uid=metric.uid,
+                account=account,
+                starts=np.array(times[:1], np.int64),
+                ends=np.array(times[1:], np.int64),
+                first=first,
+                last=last,
+                has_texts=False,
+                has_operations=False,
+                has_numbers=True,
+                has_sets=bool(choices),
+                appends_from=0,
+            )
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all events are read."""
+        return self._rows is None and self._log.done
+
+    @property
+    def done(self) -> bool:
+        """Whether a page is ready."""
+        return self._count >= self._limit or self.is_over
+
+    @property
+    def reads_files(self) -> bool:
+        """Whether the next step may read files of the archive: run it in a thread."""
+        return self._rows is not None
+
+    def step(self, events_max: int) -> bool:
+        """Read some events, and return whether a page is ready. Raises as `EventsScan.step`."""
+        if self._rows is None:
+            self._log.step(events_max)
+        elif not self._rows.advance():
+            self._rows = None
+        elif self._rows.columns is not None:
+            self._take_archived(self._rows.columns)
+        return self.done
+
+    def values(self) -> Values:
+        """Return the page, and begin the next one."""
+        pieces, self._pieces, self._count = self._pieces, [], 0
+        if len(pieces) == 1:
+            return pieces[0]
+        nothing = [np.zeros(0, np.int64)] * len(_FIELDS), np.zeros((len(self._choices), 0), np.int64)
+        columns = zip([*nothing[0], nothing[1]], *pieces, strict=True)
+        return Values._make(np.concatenate(column, axis=-1) for column in columns)
+
+    def _add(self, columns: Sequence[IntArray], choices: Sequence[IntArray]) -> None:
+        count = len(columns[0])
+        self._pieces.append(
+            Values._make([*columns, np.array(choices, np.int64).reshape(len(choices), count)])
+        )
+        self._count += count
+
+    def _take_logged(self, data: ByteArray, described: IntArray) -> None:
+        sets = described[:, EventParts.PROPERTIES_START : EventParts.PROPERTIES_END + 1]
+        self._add(
+            [described[:, field].copy() for field in _FIELDS], [one.of(data, sets) for one in self._choices]
+        )
+
+    def _take_archived(self, rows: Columns) -> None:
+        first, last = self._log.archived_offsets
+        is_wanted = (rows.offset >= first) & (rows.offset < last) & (rows.uid.view(np.uint64) == self._uid)
+        is_wanted &= (rows.time_ns >= self._times[0]) & (rows.time_ns < self._times[1])
+        if self._account is not None:
+            is_wanted &= rows.account.view(np.uint64) == np.uint64(self._account)
+        chosen = slice(None) if is_wanted.all() else np.flatnonzero(is_wanted)
+
+        def column(numbers: IntArray) -> IntArray:
+            return np.broadcast_to(numbers, rows.rows)[chosen]
+
+        self._add(
+            [column(one) for one in (rows.offset, rows.append_ns, rows.account, rows.number, rows.time_ns)],
+            [column(one.of(rows.sets, rows.set_bounds)[rows.set_of]) for one in self._choices],
+        )

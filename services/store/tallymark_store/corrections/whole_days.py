@@ -1,0 +1,139 @@
+"""Takes a measurement's whole days from day cells, where a cell says exactly what its events have cost (ADR 35).
+
+An event costs its value times its rate, but nothing for a negative value, and it draws at the earlier of event time and append time.
+A day is left to its raw events unless its cells rule out a difference. The rows are those that the events would give, except that a
+row starts as early as one of its events could have drawn.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from tallymark_core.layouts import Floors
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold import Fold
+from tallymark_store.fold.account_totals import DayRow, day_rows
+from tallymark_store.ledger.versions import Usage, UsageSlot, Versions
+
+_AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX
+_REACH_NS: Final = 62 * DAY_NS  # the days of a longer range are left to their events, but for the last ones
+_RUNS_MAX: Final = 6  # of days that follow each other; the events between two runs take a scan
+_OTHER: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
+
+Amount = Callable[
+    [Period, DayRow], int | None
+]  # returns what a day's cell adds; None: its events have to say
+
+
+class WholeDay(NamedTuple):
+    """What the events that are timed in a day add up to."""
+
+    day: Period
+    first_ns: int  # none of them has drawn earlier
+    last_ns: int  # when the last one has drawn
+    amount: int
+
+
+def whole_days(
+    fold: Fold,
+    account: int,
+    slot: int,
+    period: Period,
+    dimensions: list[int],
+    amount_of: Amount,
+    end_at: Callable[[int], int],
+) -> list[list[WholeDay]]:
+    """Return runs of days that follow each other, within a range of the times at which events draw. Raises DamagedError.
+
+    Args:
+        fold: has the cells.
+        account: whose days.
+        slot: of the metric.
+        period: the range.
+        dimensions: by which the cells are grouped for `amount_of`.
+        amount_of: prices a cell.
+        end_at: returns the end of an instant's interval.
+    """
+    schemas, floors = fold.schemas, fold.state.floors
+    kept_ns = floors.item(slot, Floors.DAYS) if slot < len(floors) else 0
+    from_ns = max(period.start_ns + _AHEAD_NS, period.end_ns - _REACH_NS, kept_ns)
+    first, end = (
+        schemas.day_of(slot, from_ns - 1)[1],
+        schemas.day_of(slot, min(period.end_ns, TIME_END_NS - 1))[0],
+    )
+    by_day: defaultdict[int, list[DayRow]] = defaultdict(list)
+    for row in day_rows(fold, account, slot, first, end, None, dimensions, per_day=True).rows:
+        by_day[row.day_start_ns].append(row)
+    runs: list[list[WholeDay]] = []
+    for start_ns, rows in sorted(by_day.items()):
+        day = Period(*schemas.day_of(slot, start_ns))
+        amounts = [amount_of(day, row) for row in rows]
+        times = [row.stats.last_event_at or 0 for row, amount in zip(rows, amounts, strict=True) if amount]
+        if None not in amounts and day.end_ns <= end_at(start_ns - _AHEAD_NS):
+            if not runs or runs[-1][-1].day.end_ns != start_ns:
+                runs.append([])
+            runs[-1].append(
+                WholeDay(day, start_ns - _AHEAD_NS, max(times, default=0), sum(filter(None, amounts)))
+            )
+    return sorted(sorted(runs, key=len)[-_RUNS_MAX:], key=lambda run: run[0].first_ns)
+
+
+def posted_amount(_day: Period, row: DayRow) -> int | None:
+    """Return the `Amount` of postings. A posting of 0 makes no row, so it must not be a cell's last one."""
+    stats = row.stats
+    if stats.min == stats.max == 0:
+        return 0
+    return (int128.from_bytes(stats.sum) or None) if stats.last_value else None
+
+
+class DayCosts:
+    """The `Amount` of a slot's events that may use a feature.
+
+    Attributes:
+        dimensions: the positions of the dimensions that rates depend on.
+    """
+
+    def __init__(self, fold: Fold, versions: Versions, place: int, slot: int, usage: UsageSlot) -> None:
+        self._versions, self._place, self._usage = versions, place, usage
+        self._prices = versions.prices(usage.metric_uid)
+        self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._prices]
+        declared, (first, _) = fold.schemas.declared(slot), fold.schemas.offsets_of(slot)
+        # By dimension, whether the cell of undeclared values may have events with a rate of their own.
+        self._hides_prices = [
+            any(declared[dimension].get(value, first + 1) > first for value in values)
+            for dimension, values in zip(self.dimensions, self._prices.values(), strict=True)
+        ]
+        self._instants: Sequence[int] = versions.bounds(usage.metric_uid)[0]
+        # Events that were stored before these records cost what their offsets say.
+        self._begun_ns = max(
+            one.append_ns for own, one in versions.beginnings.items() if own == place or one.has_opening
+        )
+
+    def __call__(self, day: Period, row: DayRow) -> int | None:
+        """Return what a cell's events have cost of the feature; None where that takes the events."""
+        stats, first_ns = row.stats, day.start_ns - _AHEAD_NS
+        if first_ns <= self._begun_ns or any(first_ns < one < day.end_ns for one in self._instants):
+            return None
+        if any(
+            one.kind == _OTHER and hides for one, hides in zip(row.group, self._hides_prices, strict=True)
+        ):
+            return None
+        properties = {
+            key: one.value for key, one in zip(self._prices, row.group, strict=True) if not one.kind
+        }
+        usage = self._usage
+        unit = Usage(
+            usage.metric_uid, usage.source, stats.last_offset, day.start_ns, day.start_ns, 1, properties
+        )
+        charge = self._versions.charge_of(unit)
+        if charge is None or charge.place != self._place:
+            return 0
+        if not usage.has_values:
+            return charge.cost * stats.count
+        is_plain = (stats.min or 0) >= 0 and (stats.max or 0) * charge.cost <= limits.VALUE_MAX
+        return charge.cost * int128.from_bytes(stats.sum) if is_plain and stats.last_value else None
