@@ -59,11 +59,11 @@ static latest_starts latest_starts_of(const tm_fold *fold) {
 }
 
 static void want_of_events(wanted_list *list, latest_starts latest, const uint8_t *data, const tm_columns *columns,
-    const uint8_t *verdicts, int64_t append_ns, const int64_t *slots, const tm_billings *billings) {
+    bool has_verdicts, const uint8_t *verdicts, int64_t append_ns, const int64_t *slots, const tm_billings *billings) {
     int64_t metric = -1;
     tm_interval period = {0, 0}, day = {0, 0};
     for (int64_t i = 0; i < columns->events; i++) {
-        if (verdicts && verdicts[i] != ACCEPTED) continue;
+        if (has_verdicts && verdicts[i] != ACCEPTED) continue;
         int64_t slot = slots[metric_of(data, columns, i)], time = time_of(data, columns, i, append_ns);
         if (slot != metric || time < max_i64(period.start, day.start) || time >= min_i64(period.end, day.end)) {
             metric = slot;
@@ -85,7 +85,8 @@ int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const 
     const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
     tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
-    want_of_events(&list, latest_starts_of(fold), data, columns, verdicts, append_ns, slots, billings);
+    want_of_events(
+        &list, latest_starts_of(fold), data, columns, verdicts != NULL, verdicts, append_ns, slots, billings);
     return list.count;
 }
 
@@ -96,8 +97,8 @@ int64_t tm_want_of_run(const uint8_t *data, const tm_batch *batches, int64_t cou
     latest_starts latest = latest_starts_of(fold);
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
-        const uint8_t *verdicts = batch->verdicts_end > batch->verdicts ? data + batch->verdicts : NULL;
-        want_of_events(&list, latest, data, &columns[b], verdicts, batch->append_ns, slots + batch->slots, billings);
+        want_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts, data + batch->verdicts,
+            batch->append_ns, slots + batch->slots, billings);
     }
     return list.count;
 }
