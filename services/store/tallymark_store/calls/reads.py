@@ -79,7 +79,10 @@ class ReadCalls:
             return None
         partition = self._store.serving(call.partition)
         # The fold learns of a metric with its first batch, so it must catch up first.
-        if not self._store.folding.catch_up(partition) or not self._reads.knows(partition, call.metric_code):
+        is_folded = self._store.folding.catch_up(partition)
+        if not is_folded and not self._store.folding.can_skip(partition, call.account_id):
+            return None
+        if not self._reads.knows(partition, call.metric_code):
             return None
         billings = partition.judged.ledger.billings
         if billings.count and billings.rows_of(call.account_id):
@@ -95,7 +98,7 @@ class ReadCalls:
             return None  # raw events have to be read
         if not self._lease.is_valid:  # in the same turn of the loop, so nothing else can have changed
             self._check_lease()
-        return answer
+        return answer if is_folded else msgspec.structs.replace(answer, as_of=partition.high_watermark)
 
     def _check_lease(self) -> None:
         if not self._lease.is_valid:

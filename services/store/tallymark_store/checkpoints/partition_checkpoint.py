@@ -165,10 +165,10 @@ class PartitionCheckpoints:
         """Return the remembered ids of events in [since, offset)."""
         parts = []
         dedup = partition.judged.dedup
-        at_once = dedup.shards_a_turn()
+        at_once, pause_s = dedup.shards_a_turn(), dedup.pause_s()
         for shard in range(0, SHARD_COUNT, at_once):
             parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
-            await asyncio.sleep(0)
+            await asyncio.sleep(pause_s)
         # Joined as plain numbers: numpy compares the fields of structs, array by array. A million ids take 30 ms.
         joined: npt.NDArray[np.uint64] = await self._offload(np.concatenate, parts)
         return joined.view(ENTRY_DTYPE)

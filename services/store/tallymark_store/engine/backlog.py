@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
+from typing import Final
 
+from tallymark_protocol.chunks.single_events import account_numbers
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import FoldItem
+from tallymark_store.partition.prepared import FoldItem, as_array, as_columns
 from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
 from tallymark_store.wal.pages import PageCheck
+
+_LISTED_AT_ONCE: Final = 16_384  # events whose accounts one read lists, in less than a millisecond
+_LISTED_MAX: Final = 131_072
 
 
 class Backlog:
@@ -19,12 +25,14 @@ class Backlog:
         bytes: of their payloads.
     """
 
-    __slots__ = ("_alerting", "_items", "bytes")
+    __slots__ = ("_accounts", "_alerting", "_items", "_listed", "_listed_events", "bytes")
 
     def __init__(self) -> None:
         self.bytes = 0
         self._items: deque[FoldItem] = deque()
         self._alerting: deque[int] = deque()  # base offsets of the records that may raise alerts
+        self._accounts: set[int] = set()  # with events in the first `_listed` records
+        self._listed = self._listed_events = 0
 
     def add(self, item: FoldItem, *, may_alert: bool = False) -> None:
         """Take a record that has just been appended."""
@@ -41,6 +49,21 @@ class Backlog:
         if self._items and self._items[0].base_offset == partition.fold.applied:
             return bool(self._alerting) and self._alerting[0] < partition.high_watermark
         return partition.fold_behind and partition.judged.schemas.may_alert
+
+    def may_change(self, partition: Partition, account: int) -> bool:
+        """Say whether a committed record that waits to be folded may change an account's totals."""
+        if not self._items or self._items[0].base_offset != partition.applied:
+            return True
+        events_max = min(self._listed_events + _LISTED_AT_ONCE, _LISTED_MAX)
+        for item in itertools.islice(self._items, self._listed, None):
+            if item.base_offset >= partition.high_watermark:
+                break
+            events = self._listed_events + item.end_offset - item.base_offset
+            if item.control is not None or not len(item.data) or events > events_max:
+                return True
+            self._accounts.update(account_numbers(as_array(item.data), as_columns(item.columns)).tolist())
+            self._listed, self._listed_events = self._listed + 1, events
+        return account in self._accounts or self._items[-1].end_offset < partition.high_watermark
 
     def fold_next(
         self, partition: Partition, end: int = 0, check: PageCheck | None = None
@@ -69,6 +92,8 @@ class Backlog:
         for _ in items:  # only once they are in the cells: a failure never passes over a record
             self._items.popleft()
         self.bytes -= size
+        if self._listed:
+            self._accounts, self._listed, self._listed_events = set(), 0, 0
         while self._alerting and self._alerting[0] < partition.applied:
             self._alerting.popleft()
         return sum([item.end_offset - item.base_offset for item in items if len(item.data)]), size

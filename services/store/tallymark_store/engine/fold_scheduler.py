@@ -334,6 +334,11 @@ class Folding:
                 return False
         return True
 
+    def can_skip(self, partition: Partition, account: int) -> bool:
+        """Say whether the fold is paused, and an account's totals are those of the high watermark all the same."""
+        is_paused = partition.fold.state.held or partition.is_loading
+        return is_paused and not self._backlogs[partition.partition].may_change(partition, account)
+
     def _end_catch_up(self) -> None:
         self._catch_up_until_ns = 0
 

@@ -28,6 +28,7 @@ SHARDS = 1 << SHARD_BITS
 ROWS_MAX = 2**32 - 2  # entries hold the row number plus one in 32 bits
 STEP_MAX = 8  # entries that the core may add between two checks of FULL
 _CAPACITY_FIRST = 8 * STEP_MAX  # so that a quarter is room for two steps
+_CAPACITY_SMALL = 1 << 11  # all shards of this size grow within a millisecond
 _CAPACITY_LARGE = 1 << 16
 # Entries that a shard may have if addresses could be reserved: 1.4 G rows in all. It is no power of two: a processor
 # finds pages, and cache lines of page tables, by some low bits of their number. If these bits were equal in all
@@ -101,7 +102,7 @@ class Index:
         moved = False
         for shard, (capacity, count) in enumerate(self.shards[:SHARDS].tolist()):
             # Small shards fill alike, so they grow together, which interrupts the core less often.
-            load = 0.5 if capacity > _CAPACITY_LARGE else 0.45
+            load = 0.5 if capacity > _CAPACITY_SMALL else 0.45
             if count <= load * capacity:
                 continue
             larger = capacity + capacity // 4

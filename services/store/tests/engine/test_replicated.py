@@ -253,6 +253,32 @@ async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
     assert caught.value.code == ErrorCode.NOT_LEADER
 
 
+async def test_a_running_total_waits_for_held_totals_only_if_its_account_has_news(cluster: Cluster) -> None:
+    await cluster.start()
+    leader = await cluster.wait_leader()
+    store, reads = cluster.nodes[leader].store, cluster.nodes[leader]._ready().calls.reads
+    partition = store.partitions[0]
+
+    def counted(account: int) -> tuple[int, int] | None:
+        found = reads.answer_now(StoreRealtime(0, "sum", account))
+        return None if found is None else (found.stats.count, found.as_of)
+
+    for round_number in (1, 2):  # the second round knows nothing of the first
+        await cluster.append(leader, [event(account, "sum") for account in (1, 2, 3)], (round_number, 0))
+        await store.wait_applied(partition)
+        partition.fold.state.held = True
+        assert counted(2) == (2 * round_number - 1, partition.high_watermark)
+        await cluster.append(leader, [event(2, "sum")], (round_number, 1))
+        assert (counted(1), counted(2)) == ((round_number, partition.high_watermark), None)
+        assert counted(3) is not None
+        await cluster.append(leader, [event(4, "sum"), event(3, "sum")], (round_number, 2))
+        assert (counted(1), counted(3)) == ((round_number, partition.high_watermark), None)
+        store.control_records.start_epoch(partition, partition.epoch)
+        await store.wait_committed(partition, partition.log_end)
+        assert counted(1) is None, "a control record may concern any account"
+        partition.fold.state.held = False
+
+
 async def test_a_metric_that_was_created_again_is_known_by_the_log(cluster: Cluster) -> None:
     """A new leader may not have heard of the metric: its acknowledged events are counted all the same, on
     every copy.

@@ -64,6 +64,8 @@ _GROWTH = 1.25
 _REFILL_MAX = 0.92
 _SLOTS_MAX = 2**31  # 64 GiB of address space; it costs nothing until it is used
 _SWEEP_SPENT_MIN = 16  # a shard is swept when one in this many of its entries is spent
+_PAUSED_ENTRIES_MIN = 16_384  # of a shard
+_PAUSE_S_AN_ENTRY = 60e-9  # about twice the time that an entry takes
 _NEVER = 2**64 - 1  # above every mark
 _OFFSET_WORD = 3  # of a slot, as of an entry of `ENTRY_DTYPE`: the offset
 
@@ -123,6 +125,14 @@ class DedupIndex:
     def shards_a_turn(self) -> int:
         """Return how many shards may be read in one turn of the loop: one, unless all have next to nothing."""
         return min(max(SHARD_COUNT * IDS_A_TURN // max(len(self), 1), 1), SHARD_COUNT)
+
+    def pause_s(self) -> float:
+        """Return how long to rest between two shards of a sweep or a checkpoint.
+
+        A call takes several turns of the loop, and would wait for a large shard in each of them.
+        """
+        entries = len(self) // SHARD_COUNT
+        return entries * _PAUSE_S_AN_ENTRY if entries >= _PAUSED_ENTRIES_MIN else 0.0
 
     def spill(self, end: int, files: Sequence[IdFile]) -> None:
         """Look entries below `end` up in `files` from now on; `sweep` gives their memory back.
