@@ -19,6 +19,7 @@ async def catch_up(parts: StoreParts) -> int:
         pass
     for partition in store.partitions.values():
         await parts.recounts.catch_up(partition, partition.judged.ledger.stale())
+        await parts.recounts.shed(partition)
     await _fold_all(parts)
     next_ns = await parts.threshold_watch.check()
     await _fold_all(parts)

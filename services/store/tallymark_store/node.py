@@ -152,6 +152,7 @@ class StoreNode:
             self._background.spawn(work)
         self._background.spawn(self._erase(parts))
         self._background.spawn(parts.recounts.run())
+        self._background.spawn(parts.recounts.run_shedding())
         self._background.spawn(parts.levels.run())
         for record in self.catalog.all():
             self._watch_thresholds(parts, record)

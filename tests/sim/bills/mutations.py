@@ -169,6 +169,12 @@ ALL = [
     ),
     Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
     Mutation("refill_after_a_pause", "BILL-", _PLANS, lambda: [(AccountGrants, "_resume", lambda *_: None)]),
+    Mutation(
+        "keep_shed_balances_under_new_terms",
+        "BILL-",
+        _PLANS,
+        lambda: [(AccountGrants, "digest_before", lambda *_: b"")],
+    ),
     Mutation("refill_with_each_anchor", "BILL-", _PLANS, _refill_with_each_anchor),
     Mutation("draw_without_counting_rollover", "BILL-", _PLANS, _draw_without_counting_rollover),
     Mutation(

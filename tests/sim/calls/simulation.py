@@ -10,8 +10,10 @@ from __future__ import annotations
 import random
 from collections import Counter
 from typing import Any
+from unittest import mock
 
 from tallymark_protocol.values.identifiers import partition_of
+from tallymark_store.ledger import shedding
 
 from ..profile import BaseOptions, Profile, reported
 from ..world.faults import Faults
@@ -128,7 +130,9 @@ class CallSimulation:
             Failure: no order of the calls explains what the service has said, or something else went wrong.
         """
         try:
-            with reported(self), simulated_clocks():
+            # Two thirds of the seeds shed the ledger's months as soon as they end, so that most changes reach shed ones.
+            age_ns = 0 if self.seed % 3 else shedding.SHED_AGE_NS
+            with reported(self), simulated_clocks(), mock.patch.object(shedding, "SHED_AGE_NS", age_ns):
                 self._run()
         finally:
             self.cluster.crash()

@@ -38,6 +38,28 @@ int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int
     return row;
 }
 
+/* Have the link to a row of a chain name another row, plus one. */
+static void relink_month(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
+    int64_t first = tm_first_grant(ledger, ledger->months[row].account, ledger->months[row].feature), before = -1;
+    uint32_t *link = &ledger->annexes[first].book.month;
+    for (; *link != row + 1; link = &ledger->months[before].next) before = (int64_t)*link - 1;
+    if (before < 0)
+        tm_keep_grant(ledger, offset, first);
+    else
+        tm_keep_month(ledger, offset, before);
+    *link = target;
+}
+
+void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    relink_month(ledger, offset, row, ledger->months[row].next);
+    int64_t last = --ledger->counters->months;
+    ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){offset, last, ledger->months[last]};
+    if (row == last) return;
+    relink_month(ledger, offset, last, (uint32_t)(row + 1));
+    tm_keep_month(ledger, offset, row);
+    ledger->months[row] = ledger->months[last];
+}
+
 int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first) {
     int64_t row = tm_find_month(ledger, first, event->time);
     if (row >= 0) return row;
@@ -53,10 +75,12 @@ int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *mon
     int64_t count = ledger->counters->months;
     for (int64_t i = ledger->counters->month_changes - 1; i >= 0 && ledger->month_changes[i].offset >= offset; i--) {
         const tm_month_change *change = &ledger->month_changes[i];
-        if (change->row < 0)
+        if (change->row < 0) {
             count--;
-        else
+        } else {
             months[change->row] = change->before;
+            count = max_i64(count, change->row + 1); /* the row was dropped */
+        }
     }
     return count;
 }

@@ -1298,6 +1298,10 @@ TM_LONG int64_t tm_make_stale(
 TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
 /* Add a free usage row to the chain that a grant begins, and return the row. There is room for it, and for two changes of each kind. */
 TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
+/* Remove a usage row from its chain. The table's last row takes its place. There is room for four changes of each kind. */
+TM_QUICK void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
+/* Do the same for a month. */
+TM_QUICK void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Return how many usage rows the chain has that a grant begins. */
 TM_QUICK int64_t tm_count_usages(const tm_ledger *ledger, int64_t first);
 /* Return whether a usage row of the chain that a grant begins has, or accepts, events of an instant or later. */
@@ -1343,7 +1347,7 @@ TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
 TM_LONG void tm_take_back_grants(const tm_ledger *ledger, int64_t offset);
 /* Do the same in a copy of all grants only. Return how many of them there were. */
 TM_LONG int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
-/* Do the same in the months, or in a copy of them. */
+/* Do the same in the months, or in a copy of them that has room for the dropped rows. */
 TM_LONG int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months);
 /* Do the same in the usage rows, or in a copy of them. */
 TM_LONG int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usages);

@@ -20,6 +20,28 @@ int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     return row;
 }
 
+/* Have the link to a row of a chain name another row, plus one. */
+static void relink_usage(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
+    int64_t first = tm_first_grant(ledger, ledger->usages[row].account, ledger->usages[row].feature), before = -1;
+    uint32_t *link = &ledger->annexes[first].history.usage;
+    for (; *link != row + 1; link = &ledger->usages[before].next) before = (int64_t)*link - 1;
+    if (before < 0)
+        tm_keep_grant(ledger, offset, first);
+    else
+        tm_keep_usage(ledger, offset, before);
+    *link = target;
+}
+
+void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    relink_usage(ledger, offset, row, ledger->usages[row].next);
+    int64_t last = --ledger->counters->usages;
+    ledger->usage_changes[ledger->counters->usage_changes++] = (tm_usage_change){offset, last, ledger->usages[last]};
+    if (row == last) return;
+    relink_usage(ledger, offset, last, (uint32_t)(row + 1));
+    tm_keep_usage(ledger, offset, row);
+    ledger->usages[row] = ledger->usages[last];
+}
+
 static inline bool is_free(const tm_usage *usage) {
     return usage->last_ns == -1 && !usage->period.start && !usage->period.end && !usage->source &&
            !to_wide(usage->cost) && !to_wide(usage->over);
@@ -171,10 +193,12 @@ int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usa
     int64_t count = ledger->counters->usages;
     for (int64_t i = ledger->counters->usage_changes - 1; i >= 0 && ledger->usage_changes[i].offset >= offset; i--) {
         const tm_usage_change *change = &ledger->usage_changes[i];
-        if (change->row < 0)
+        if (change->row < 0) {
             count--;
-        else
+        } else {
             usages[change->row] = change->before;
+            count = max_i64(count, change->row + 1); /* the row was dropped */
+        }
     }
     return count;
 }

@@ -92,4 +92,8 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
         for row in usage_rows(ledger.tables, first):
             if row.cost:
                 found.append(row.last_ns + 1 if row.start_ns < kept_ns else min(row.last_ns + 1, sealed_ns))
+        shed = ledger.shed.of(account, place)
+        found.append(min(shed.last_ns + 1, sealed_ns))
+        if shed.first_ns < kept_ns:  # shed rows aren't read here, but each one ends with its month
+            found.append(min(shed.last_ns + 1, ledger.month_of(account, place, kept_ns - 1).end_ns))
     return max(found) if max(found) > from_ns else 0

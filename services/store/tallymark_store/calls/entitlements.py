@@ -68,7 +68,14 @@ from tallymark_store.fold.rules import BILLS, PLANS
 from tallymark_store.ledger.balances import Balance, balances_in_force
 from tallymark_store.ledger.cap_changes import cap_change
 from tallymark_store.ledger.cap_states import cap_states, full_caps
-from tallymark_store.ledger.months import billed_months, months_of_account, months_with_usage
+from tallymark_store.ledger.ended_months import EndedMonths
+from tallymark_store.ledger.months import (
+    billed_months,
+    months_of_account,
+    months_with_usage,
+    page_accounts,
+    starts_of,
+)
 from tallymark_store.ledger.shares import uncovered_shares
 from tallymark_store.ledger.subscription_billings import with_waiting_changes
 from tallymark_store.partition.named_records import named
@@ -313,9 +320,15 @@ class EntitlementCalls:
             else ledger.stale()
         )
         await self._recounts.catch_up(partition, chains)
+        ended = EndedMonths(ledger, partition.fold.month_records)
+        starts = starts_of(ledger, place, call.period, now_ns)
         if isinstance(call, FeatureMonths):
-            return months_of_account(ledger, call.account_id, place, call.period, now_ns)
-        return months_with_usage(ledger, place, call.period, now_ns, call.cursor)
+            await ended.load(self._reads.offload, ended.shed_months(starts), call.account_id, call.account_id)
+            return months_of_account(ended, call.account_id, place, call.period, now_ns)
+        await ended.load(
+            self._reads.offload, ended.shed_months(starts), call.cursor, count=page_accounts(starts) + 1
+        )
+        return months_with_usage(ended, place, call.period, now_ns, call.cursor)
 
     async def _refusals(self, partition: Partition, call: RefusalList) -> RefusalsResult:
         code = call.feature

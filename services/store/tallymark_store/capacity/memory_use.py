@@ -137,13 +137,14 @@ def _of_ledger(ledger: Ledger) -> dict[str, int]:
         "subscriptions": ledger.subscriptions.memory_bytes,
         "caps": ledger.account_caps.memory_bytes,
         "reservations": ledger.reservations.memory_bytes,
-        "ledger_notes": _NOTE_BYTES * len(ledger.notes.all),
+        "ledger_notes": _NOTE_BYTES * len(ledger.notes),
         "definitions": _DEFINITION_BYTES * (len(ledger.feature_log) + len(ledger.subscriptions.plans)),
     }
     if ledger.feature_log:
         tables, openings = ledger.tables, ledger.openings
         kinds["grants"] = tables.grant_bytes + openings.grants.nbytes
         kinds["ledger_months"] = tables.months.nbytes + tables.usages.nbytes + openings.months.nbytes
+        kinds["ledger_months"] += ledger.shed.memory_bytes
     if ledger.caps is not None:
         kinds["caps"] += ledger.caps.counts.memory_bytes
     return kinds

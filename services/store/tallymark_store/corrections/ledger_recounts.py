@@ -1,20 +1,25 @@
-"""Runs the leader's recounts of the ledger, in the background and on demand for a read (ADR 35)."""
+"""Runs the leader's recounts of the ledger, in the background and on demand for a read (ADR 35), and sheds ended months (ADR 50)."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
 from tallymark_framing.shields import shield
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
+from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.system.loops import share
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
+from tallymark_store.fold.rules import TERMS
+from tallymark_store.ledger.ended_months import EndedMonths
+from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
 from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 
@@ -25,6 +30,12 @@ _WORK_A_TURN: Final = 300  # `Replay.work`, for accounts with long histories
 # A request takes several turns of the loop. After a recount of so much work, a pause lets requests finish before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
+_SHED_POLL_S: Final = 1.0
+_SHED_INTERVAL_NS: Final = (
+    3_600 * SECOND_NS
+)  # between two searches for months that late events or loads have brought
+_SHED_A_TURN: Final = 10  # chains
+_SHED_A_COMMIT: Final = 500  # chains, after which shedding waits for the fold
 
 
 class LedgerRecounts:
@@ -34,6 +45,9 @@ class LedgerRecounts:
         self._tools = tools
         self._store = tools.store
         self._measuring: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
+        self._shedding = asyncio.Lock()
+        # By partition, of its last complete shedding: the leadership's generation, the last UTC month, and the time.
+        self._shed: dict[int, tuple[int, int, int]] = {}
         self._store.bookkeeper.catch_up = self.catch_up
 
     async def run(self) -> None:
@@ -54,13 +68,52 @@ class LedgerRecounts:
                     store.bookkeeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
+    async def run_shedding(self) -> None:
+        """Shed ended months as they come of age, until the store stops."""
+        while True:
+            await asyncio.sleep(_SHED_POLL_S)
+            for number, partition in sorted(self._store.partitions.items()):
+                try:
+                    await self.shed(partition)
+                except TallymarkError as error:  # no room, no leadership, or damage
+                    _log.info(
+                        "partition %d: shedding the ledger's ended months is delayed: %s", number, error
+                    )
+
+    async def shed(self, partition: Partition) -> None:
+        """Move a partition's months that are old enough to month records, if this store leads it. Raises TallymarkError."""
+        store, number = self._store, partition.partition
+        async with self._shedding:
+            judged = partition.judged
+            if not partition.epoch or partition.error is not None:
+                return
+            if judged.rules.version < TERMS or not judged.ledger.versions.beginnings:
+                return
+            now_ns = store.appends.wall_ns(number)
+            generation, last_month = store.generation(number), last_month_to_shed(now_ns)
+            *shed, shed_ns = self._shed.get(number, (-1, NO_MONTH, 0))
+            if last_month < FIRST_MONTH or (
+                shed == [generation, last_month] and now_ns < shed_ns + _SHED_INTERVAL_NS
+            ):
+                return
+            chains = chains_to_shed(judged.ledger, last_month)
+            for first in range(0, len(chains), _SHED_A_TURN):
+                self._check_generation(partition, generation)
+                if await self._in_turns(
+                    partition, chains[first : first + _SHED_A_TURN], last_month=last_month
+                ):
+                    store.bookkeeper.recounts_due.set()
+                if not (first + _SHED_A_TURN) % _SHED_A_COMMIT:
+                    await self._wait_folded(partition, generation)
+            self._shed[number] = generation, last_month, now_ns
+
     async def catch_up(self, partition: Partition, chains: Sequence[Chain]) -> None:
         """Recount those of some accounts' features that are due. The work goes on if the caller gives up. Raises TallymarkError."""
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         if len(due) <= _ACCOUNTS_A_TURN:  # most reads are of one account, and wait for nothing
-            unmeasured, rest, _ = self._write(partition, due)
-            due = [*unmeasured, *rest]
+            unmeasured, rest, _, unread = self._write(partition, due)
+            due = [*unmeasured, *rest, *unread]
         if due:
             await shield(share(self._recount(partition, due)))
 
@@ -71,11 +124,19 @@ class LedgerRecounts:
         measured: Mapping[int, list[UsageRow]] = {},
         *,
         gives_up: bool = False,
+        loaded: Container[Chain] = (),
+        last_month: int = NO_MONTH,
     ) -> Recounted:
         if chains:
             self._store.bookkeeper.check_leading(partition)
         return self._store.bookkeeper.recount(
-            partition, chains, measured, gives_up=gives_up, work=_WORK_A_TURN
+            partition,
+            chains,
+            measured,
+            gives_up=gives_up,
+            work=_WORK_A_TURN,
+            loaded=loaded,
+            last_month=last_month,
         )
 
     async def _in_turns(
@@ -85,15 +146,23 @@ class LedgerRecounts:
         measured: Mapping[int, list[UsageRow]] = {},
         *,
         gives_up: bool = False,
+        last_month: int = NO_MONTH,
     ) -> dict[Chain, Period]:
         """Recount accounts while others have their turns. Return those that have to be measured."""
         generation, unmeasured = self._store.generation(partition.partition), dict[Chain, Period]()
         for first in range(0, len(chains), _ACCOUNTS_A_TURN):
-            rest = chains[first : first + _ACCOUNTS_A_TURN]
+            rest, loaded = chains[first : first + _ACCOUNTS_A_TURN], set[Chain]()
             while rest:
                 self._check_generation(partition, generation)
-                found, rest, work = self._write(partition, rest, measured, gives_up=gives_up)
+                found, rest, work, unread = self._write(
+                    partition, rest, measured, gives_up=gives_up, loaded=loaded, last_month=last_month
+                )
                 unmeasured |= found
+                ended = EndedMonths(partition.judged.ledger, partition.fold.month_records)
+                for (account, _), months in unread.items():
+                    await ended.load(self._tools.offload, months, account, account)
+                loaded.update(unread)
+                rest = [*unread, *rest]
                 await asyncio.sleep(_PAUSE_S if work >= _LONG_WORK else 0)
         return unmeasured
 
@@ -123,7 +192,12 @@ class LedgerRecounts:
         while partition.judged.taken_out:  # a step of a correction isn't folded yet
             await self._wait_folded(partition, generation)
         erased = [account for account in times if partition.judged.erased.offset_of(account) >= 0]
-        if erased or place not in partition.judged.ledger.versions.beginnings:
+        # A measurement subtracts only the rows in the tables, and a later recount may have shed some.
+        ledger = partition.judged.ledger
+        is_shed = any(
+            period.start_ns < ledger.shed.of(one, place).point.time_ns for one, period in times.items()
+        )
+        if erased or is_shed or place not in ledger.versions.beginnings:
             await self._in_turns(partition, [(account, place) for account in erased], gives_up=True)
             return await self._in_turns(partition, list(unmeasured))
         measurement, chains = (

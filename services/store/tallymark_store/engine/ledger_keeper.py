@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -21,10 +21,12 @@ from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric
 from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.postings import event_rows, metric_keys
 from tallymark_store.ledger.records import DropPostings, Recount
-from tallymark_store.ledger.replay import expected_work, replay
+from tallymark_store.ledger.replay import UnreadMonthsError, expected_work, replay
 from tallymark_store.ledger.reviews import due_review
+from tallymark_store.ledger.shedding import NO_MONTH
 from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
@@ -62,6 +64,7 @@ class Recounted(NamedTuple):
     unmeasured: dict[Chain, Period]  # the times that have to be measured
     rest: list[Chain]  # that weren't recounted
     work: int  # as in `Replay`
+    unread: dict[Chain, range]  # the UTC months whose records have to be loaded first
 
 
 class LedgerKeeper:
@@ -152,7 +155,7 @@ class LedgerKeeper:
 
     async def _recount_at_once(self, partition: Partition, chains: Sequence[Chain]) -> None:
         self.check_leading(partition)
-        self.recount(partition, chains)
+        self.recount(partition, chains, loaded=chains)
 
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few short ones.
@@ -203,14 +206,22 @@ class LedgerKeeper:
         *,
         gives_up: bool = False,
         work: float = math.inf,
+        loaded: Container[Chain] = (),
+        last_month: int = NO_MONTH,
     ) -> Recounted:
         """Recount those of some accounts' features that are due, and store all postings.
 
-        No recount begins once their `Replay.work` has reached `work`. The other arguments are those of `replay`; `measured` goes by account. Raises TallymarkError.
+        No recount begins once their `Replay.work` has reached `work`. Only the recounts of the `loaded` chains read month
+        records. The other arguments are those of `replay`; `measured` goes by account. With `last_month`, the chains shed
+        their months though no recount is due. Raises TallymarkError.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.learn(partition.judged.schemas)
-        due = [chain for chain in chains if ledger.is_stale(*chain)]
+        if last_month == NO_MONTH:
+            due = [chain for chain in chains if ledger.is_stale(*chain)]
+        else:
+            due = [chain for chain in chains if chain[1] in ledger.versions.beginnings]
+        ended, unread = EndedMonths(ledger, partition.fold.month_records), dict[Chain, range]()
         rest: list[Chain] = []
         done = 0
         for place in sorted({place for _, place in due}):
@@ -222,8 +233,24 @@ class LedgerKeeper:
                     rest.append((account, place))
                     continue
                 rows = measured.get(account, ())
-                found.append(replay(ledger, account, place, now_ns, sealed_ns, rows, gives_up=gives_up))
-                done += found[-1].work
+                try:
+                    one = replay(
+                        ledger,
+                        account,
+                        place,
+                        now_ns,
+                        sealed_ns,
+                        rows,
+                        gives_up=gives_up,
+                        ended=ended if (account, place) in loaded else None,
+                        last_month=last_month,
+                    )
+                except UnreadMonthsError as error:
+                    unread[account, place] = error.months
+                    continue
+                done += one.work
+                if one.recount.shedding is not None or ledger.is_stale(account, place):
+                    found.append(one)
             if not found:
                 continue
             change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
@@ -231,7 +258,7 @@ class LedgerKeeper:
             unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
         while ledger.features and ledger.postings and self._post_some(partition):
             pass
-        return Recounted(unmeasured, rest, done)
+        return Recounted(unmeasured, rest, done, unread)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
         """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""

@@ -36,6 +36,7 @@ class RecordKind(enum.IntEnum):
     ADJUSTMENT = 2  # a settled one
     ADJUSTMENT_TEXTS = 3
     FROZEN_PLANS = 4
+    LEDGER_MONTH = 8
 
 
 # These records hold customers' texts. They lie in separate files, so that an erasure rewrites no quantity.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -15,6 +16,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.notes import KeptWindow
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
+from tallymark_store.ledger.rules.terms import REMAINDER_NS, Calendar
+from tallymark_store.ledger.starting_points import SavedCounter, StartingPoint, packed, unpacked
 from tallymark_store.ledger.tables import Row, Rows, number_of
 from tallymark_store.ledger.windows import NOTHING, GrantWindows, PlanState
 
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
 DEFAULT: Final = -1  # stands for the offset of the default allowance
 _until_of: Final = itemgetter(0)
+_start_of: Final = attrgetter("start_ns")
 
 
 class Terms(NamedTuple):
@@ -76,6 +80,27 @@ class Source(msgspec.Struct):
         return self.at(time_ns).amount if counter.amount is None else counter.amount
 
 
+def _saved(counter: Counter) -> SavedCounter:
+    used, beyond, kept = packed(counter.used), packed(counter.beyond), packed(counter.kept)
+    return (
+        counter.start_ns,
+        counter.end_ns,
+        used,
+        beyond,
+        counter.amount,
+        counter.is_remembered,
+        counter.carried,
+        kept,
+    )
+
+
+def _restored(saved: SavedCounter) -> Counter:
+    start_ns, end_ns, used, beyond, amount, is_remembered, carried, kept = saved
+    return Counter(
+        start_ns, end_ns, unpacked(used), unpacked(beyond), amount, is_remembered, carried, unpacked(kept)
+    )
+
+
 def is_payable(sources: Iterable[Source], time_ns: int) -> bool:
     """Return whether an account has agreed to pay for overage at an instant, given the sources in force: one is soft, and no trial."""
     return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in sources)
@@ -89,10 +114,12 @@ class AccountGrants:
         applies_ns: earlier usage is neither used nor over.
         instants: rising; at which a grant, its terms or a load begins or ends.
         opening_months: MONTH.
+        shed: the chain's summary. Counters have none of its usage until `restore`.
     """
 
     def __init__(self, ledger: Ledger, account: int, place: int) -> None:
-        self._ledger, self._account, self._place = ledger, account, place
+        self._ledger, self.account, self.place = ledger, account, place
+        self.shed = ledger.shed.of(account, place)
         self._months = ledger.billings.months_of(account)
         self._windows = GrantWindows(ledger.features[place], self._months, terms_ns=ledger.terms_ns)
         self._beginning = ledger.versions.beginnings[place]
@@ -113,15 +140,19 @@ class AccountGrants:
             for until_ns, terms in source.terms:
                 instants |= {until_ns, terms.expires_ns}
         if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
-            for load in set(ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()):
+            loads = ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()
+            for load in {*loads, *(one.source for one in self.shed.loads)}:
                 instants.update(self.load_spans(load))
-        self.instants = sorted(instants.union(ledger.notes.settled_instants(account, place)))
+        self.instants = sorted(instants.union(ledger.settled_instants(account, place)))
         grants, self.opening_months = ledger.openings.of(account, place)
         self._opened = self._open(grants)
+        # The windows that `_open` has made, by the offset of their source.
+        self._given = {one.offset: list(map(_saved, one.counters)) for one in self.sources if one.counters}
+        self._first_rule = self.sources[-1].rule
 
     def _grants(self) -> Iterator[Source]:
-        tables, former = self._ledger.tables, self._ledger.notes.former_terms(self._account, self._place)
-        for row in tables.chain(self._account, self._place):
+        tables, former = self._ledger.tables, self._ledger.notes.former_terms(self.account, self.place)
+        for row in tables.chain(self.account, self.place):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
             if every != EVERY_DEFAULT and not every & EVERY_PLAN:
                 terms = [
@@ -133,13 +164,13 @@ class AccountGrants:
                 yield Source(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
 
     def _plan_grants(self) -> Iterator[Source]:
-        for plan in self._ledger.plan_grants(self._account, self._place).values():
+        for plan in self._ledger.plan_grants(self.account, self.place).values():
             ends = [*(start_ns for start_ns, _, _ in plan.steps[1:]), TIME_END_NS]
             terms = [Terms(one.amount, one.overage_max, plan.expires_ns) for _, _, one in plan.steps]
             yield Source(plan.key, plan.every, plan.starts_ns, list(zip(ends, terms, strict=True)), plan=plan)
 
     def _default(self) -> Source:
-        versions = self._ledger.versions.allowances(self._place)
+        versions = self._ledger.versions.allowances(self.place)
         ends = [*(since_ns for since_ns, _ in versions[1:]), TIME_END_NS]
         defaults = [GrantWindows(record).default for _, record in versions]
         terms = [Terms(default.amount, default.overage_max, TIME_END_NS) for default in defaults]
@@ -148,7 +179,7 @@ class AccountGrants:
     def _open(self, grants: Rows) -> set[int]:
         """Give the sources the windows that the opening balance has, and those that have kept their ends. Return the opened grants."""
         by_offset, opened = self._by_offset, set()
-        first = GrantWindows(self._ledger.versions.allowance_at(self._place, 0), self._months)
+        first = GrantWindows(self._ledger.versions.allowance_at(self.place, 0), self._months)
         for grant in grants[
             grants["every"] & EVERY_PLAN == 0
         ]:  # a plan's feature had no usage before its books
@@ -166,7 +197,7 @@ class AccountGrants:
                     source.counters.append(
                         Counter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
                     )
-        for kept in self._ledger.notes.of(self._account, self._place, KeptWindow):
+        for kept in self._ledger.notes.of(self.account, self.place, KeptWindow):
             counters = by_offset[kept.grant].counters
             counters[:] = [one for one in counters if one.start_ns != kept.start_ns or one.used + one.beyond]
             if all(one.start_ns != kept.start_ns for one in counters):
@@ -192,7 +223,7 @@ class AccountGrants:
     def _windows_at(self, source: Source, time_ns: int) -> GrantWindows:
         if source.offset != DEFAULT or len(source.terms) == 1:
             return self._windows
-        return GrantWindows(self._ledger.versions.allowance_at(self._place, time_ns), self._months)
+        return GrantWindows(self._ledger.versions.allowance_at(self.place, time_ns), self._months)
 
     def _period_at(self, source: Source, time_ns: int) -> Period:
         grant: Row = {"every": source.every, "starts_ns": source.starts_ns}
@@ -311,9 +342,13 @@ class AccountGrants:
         """Return the ranges of time in which the usage rows of a load count."""
         return self._ledger.sources.spans_for(source, self._months)
 
+    def is_deleted(self, source: int) -> bool:
+        """Return whether a load is gone, so that its usage rows never count again."""
+        return source in self._ledger.sources.deleted
+
     def month_at(self, time_ns: int) -> Period:
         """Return the account's month that has an instant."""
-        return self._ledger.month_of(self._account, self._place, time_ns)
+        return self._ledger.month_of(self.account, self.place, time_ns)
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
         """Return the time around an instant of a month in which the order of events makes no difference.
@@ -327,3 +362,105 @@ class AccountGrants:
             bounds += counter.start_ns, counter.end_ns
         start_ns = max(bound for bound in bounds if bound <= time_ns)
         return Period(max(start_ns, 0), min(bound for bound in bounds if bound > time_ns))
+
+    # ------------------------------------------------------------ starting points
+
+    def saved(self, time_ns: int) -> list[tuple[int, list[SavedCounter]]]:
+        """Return the windows that a replay needs from an instant on. It has drawn all earlier usage, and no later usage.
+
+        These are each source's last two windows, and the windows whose usage a plan grant has yet to take over.
+        """
+        inherited = [
+            (since_ns, one.starts_ns)
+            for one in self.sources
+            if not one.counters and (since_ns := self._inherits_since(one)) < time_ns
+        ]
+        found = []
+        for source in sorted(self.sources, key=attrgetter("offset")):
+            if counters := sorted((one for one in source.counters if one.start_ns < time_ns), key=_start_of):
+                older = [
+                    one
+                    for one in counters[:-2]
+                    if any(since_ns <= one.start_ns < until_ns for since_ns, until_ns in inherited)
+                ]
+                found.append((source.offset, list(map(_saved, (*older, *counters[-2:])))))
+        return found
+
+    def _inherits_since(self, source: Source) -> int:
+        """Return from when on a source may take over the usage of daily or monthly windows (`_replaced_use`)."""
+        plan = source.plan
+        if plan is None or not plan.may_inherit or plan.steps[0][2].every not in {"day", "month"}:
+            return TIME_END_NS
+        since_ns = self._windows.plan_window(plan, plan.starts_ns).start_ns
+        return since_ns if since_ns < plan.starts_ns else TIME_END_NS
+
+    def restore(self, point: StartingPoint) -> None:
+        """Give the sources the windows of a starting point."""
+        saved, default = dict(point.counters), self.sources[-1]
+        default.rule = point.rule
+        for source in self.sources:
+            given = self._given.get(source.offset, ())
+            if source is default and point.rule != self._first_rule:
+                given = ()
+            later = [one for one in given if one[0] >= point.time_ns]
+            source.counters = list(map(_restored, (*later, *saved.get(source.offset, ()))))
+            source.reach_ns = max((one.end_ns for one in source.counters), default=0)
+        self._unopened = [one for one in self._unopened if one.offset not in saved]
+
+    def fits(self, point: StartingPoint) -> bool:
+        """Return whether a starting point follows from the present terms."""
+        return point.terms == self.digest_before(point.time_ns)
+
+    def digest_before(self, time_ns: int) -> bytes:
+        """Return a digest of everything, other than usage rows and loads, on which a replay up to an instant depends.
+
+        A change that it needlessly reflects costs a longer replay. A change that it misses leaves wrong months.
+        """
+        resumed = {one.plan.resumes for one in self.sources if one.plan}
+        parts: list[object] = [
+            self.month_at(max(time_ns - 1, 0)),
+            min(self.applies_ns, time_ns),
+            min(self._ledger.terms_ns, time_ns),
+            [
+                (one.from_ns, one.day, one.zone.name, one.clock_ns)
+                for one in self._months.billings
+                if one.from_ns < time_ns
+            ],
+        ]
+        for source in sorted(self.sources, key=attrgetter("offset")):
+            if source.starts_ns >= time_ns:
+                if (since_ns := self._inherits_since(source)) < time_ns:
+                    parts.append((since_ns, source.starts_ns))
+                continue
+            given = [one[:2] for one in self._given.get(source.offset, ()) if one[0] < time_ns]
+            parts += source.offset, source.every, source.starts_ns, given
+            if source.plan is None:
+                parts.append(self._grant_before(source, time_ns))
+            else:
+                is_resumed = source.plan.expires_ns < time_ns and source.offset in resumed
+                parts += self._plan_before(source.plan, time_ns), is_resumed
+        return hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
+
+    def _grant_before(self, source: Source, time_ns: int) -> object:
+        terms = source.terms[: bisect_right(source.terms, time_ns - 1, key=_until_of) + 1]
+        window = self._period_at(source, time_ns - 1)
+        return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
+
+    def _plan_before(self, plan: PlanGrant, time_ns: int) -> object:
+        # A later change reaches back to the start of the window in which it takes effect.
+        window = self._windows.plan_window(plan, max(min(time_ns, plan.expires_ns) - 1, plan.starts_ns))
+        steps = [(start_ns, included) for start_ns, _, included in plan.steps if start_ns < time_ns]
+        term, calendar = plan.fixed_term, Calendar(self._months, self._ledger.features[self.place].zone)
+        return (
+            window,
+            (plan.group, plan.earlier, plan.trial_starts_ns, plan.resumes, plan.may_inherit),
+            steps,
+            [
+                (cycle, cycle.anchor_ns and calendar.zone_at(cycle.from_ns).name)
+                for cycle in plan.cycles
+                if cycle.from_ns < time_ns
+            ],
+            (min(plan.expires_ns, window.end_ns), min(plan.lost_ns, window.end_ns + 1)),
+            term if term is not None and term.end_ns < window.end_ns + REMAINDER_NS else None,
+            term is not None and any(included.prorated is not None for _, included in steps),
+        )

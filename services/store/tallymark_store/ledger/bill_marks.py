@@ -1,15 +1,18 @@
-"""Marks the accounts whose closed bill lines a LEDGER record may change, and keeps the plan lines that it freezes."""
+"""Folds a LEDGER record: marks the accounts whose closed bill lines it may change, and keeps its month records."""
 
 from __future__ import annotations
 
 from msgspec.structs import astuple
 
 from tallymark_protocol.messages import Mark
+from tallymark_protocol.periods.bill_periods import month_bounds
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.bill_marks import Marks
 from tallymark_store.fold.frozen_plan_lines import freeze
+from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.fold.rules import TERMS
+from tallymark_store.ledger.ended_months import MONTH_NS_MAX
 from tallymark_store.ledger.records import (
     AccountRecount,
     LedgerChange,
@@ -29,6 +32,8 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     if not isinstance(change, Recount):
         return
     for recount in change.accounts:
+        for month, record in recount.shedding.records if recount.shedding else ():
+            fold.month_records.add(RecordKind.LEDGER_MONTH, month, recount.account, record)
         is_sealed = any(month.end_ns < change.sealed_ns for month in recount.months)
         months = [month for month in recount.months if is_sealed or month.end_ns <= marks.until_ns]
         if months:
@@ -38,7 +43,7 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             if not recount.is_final and fold.rules.version >= TERMS:  # its postings wait for the measurement
                 changed_ns = max(months[0].start_ns, 0)
             mark = Mark(max(months[0].start_ns, 0), changed_ns, is_sealed)
-            marks.mark(recount.account, mark, offset, is_effect=True)
+            marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
         if marks.until_ns and fold.rules.version >= TERMS:
             _mark_new_grants(marks, recount, offset)
 
@@ -56,6 +61,12 @@ def _mark_new_grants(marks: Marks, recount: AccountRecount, offset: int) -> None
     seen = marks.seen_of(recount.account)
     starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
     # Usage that has moved within a month may change what the month carries over.
-    starts += [row.start_ns for row in recount.rows if row.end_ns <= marks.until_ns]
+    if recount.shedding is None or (recount.grants and recount.until_ns == TIME_END_NS):
+        starts += [row.start_ns for row in recount.rows if row.end_ns <= marks.until_ns]
+    if recount.shedding is not None and recount.shedding.records and recount.grants:
+        shed_ns = max(month_bounds(recount.shedding.records[0][0]).start_ns - MONTH_NS_MAX, 0)
+        if shed_ns < marks.until_ns:
+            mark = Mark(shed_ns, TIME_END_NS)
+            marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
     if starts and min(starts) < marks.until_ns:
         marks.mark(recount.account, Mark(max(min(starts), 0), TIME_END_NS), offset, is_effect=True)

@@ -96,7 +96,10 @@ def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
     """Return the code of a feature that an account has used in a month that ends after an instant; "" for none."""
     for place, record in enumerate(ledger.features):
         first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
-        if first >= 0 and any(end_ns > since_ns for _, end_ns, *_ in ledger.months_of(first)):
+        if first < 0:
+            continue
+        ends = [end_ns for _, end_ns, *_ in ledger.months_of(first)]
+        if max([ledger.shed.of(account, place).point.time_ns, *ends]) > max(since_ns, 0):
             return record.feature.code
     return ""
 

@@ -19,6 +19,7 @@ from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.openings import Openings
 from tallymark_store.ledger.postings import Postings
+from tallymark_store.ledger.starting_points import ShedSummaries
 from tallymark_store.ledger.state import Ledger
 from tallymark_store.ledger.subscriptions import Subscriptions
 from tallymark_store.ledger.tables import (
@@ -91,6 +92,7 @@ def _recount_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
         "ledger.notes": ledger.notes.encode(applied),
         "ledger.opening_grants": openings.grants,
         "ledger.opening_months": openings.months,
+        **({"ledger.shed": shed} if (shed := ledger.shed.encode(applied)) else {}),
     }
 
 
@@ -113,6 +115,7 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
             bytes(parts["ledger.versions"]), type=tuple[dict[int, int], dict[int, Beginning]]
         )
         ledger.notes = Notes(bytes(parts["ledger.notes"]))
+        ledger.shed = ShedSummaries(bytes(parts.get("ledger.shed", b"")))
         ledger.openings = Openings(
             *(np.array(parts[f"ledger.opening_{name}"]) for name in ("grants", "months"))
         )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
+import numpy as np
+
 from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
@@ -15,6 +17,7 @@ from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.notes import FormerTerms, Moved, Revised, revised_amount
 from tallymark_store.ledger.settlements import held_by
+from tallymark_store.ledger.tables import Rows
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -41,6 +44,7 @@ def make_grants(
     }
     for place, accounts in reviewed.items():
         draws.review(ledger, accounts, place, offset, append_ns)
+    patterns = found.patterns[found.pattern_of[first:end]] if ledger.shed.latest_ns else None
     while first < end:
         first = core.make_grants(
             data,
@@ -53,12 +57,28 @@ def make_grants(
             offset,
             ledger.tables.ready(),
         )
+    if patterns is not None and (is_old := patterns["starts_ns"] < ledger.shed.latest_ns).any():
+        _recount_shed_usage(
+            ledger, account_numbers(data, columns)[events[is_old]].tolist(), patterns[is_old], offset
+        )
     for place, accounts in reviewed.items():
         draws.review(ledger, accounts, place, offset, append_ns)
     # Whoever tops an account up expects its new balance, even right after a late event's recount.
     if ledger.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
         chains = zip(account_numbers(data, columns)[events].tolist(), places.tolist(), strict=True)
         ledger.urgent |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
+
+
+def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, offset: int) -> None:
+    """Make the recounts due for new grants that may cover shed usage. The core knows only the rows in the tables."""
+    firsts = [
+        core.first_grant(ledger.tables.native, account, place)
+        for account, (place, starts_ns) in zip(
+            accounts, patterns[["feature", "starts_ns"]].tolist(), strict=True
+        )
+        if max(starts_ns, 0) <= ledger.shed.of(account, place).last_ns
+    ]
+    ledger.tables.make_stale(offset, np.array(firsts, np.int64))
 
 
 def take_other(

@@ -3,63 +3,84 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 import numpy as np
 
-from tallymark_core.library import core
-from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import MonthRow, MonthsPage
 from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, PeriodSpec
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.ended_months import EndedMonths, Month
 from tallymark_store.ledger.state import Ledger
-from tallymark_store.ledger.tables import Row, number_of
 
 Naming = Callable[[AccountMonths], list[Period]]  # returns the months of an account that a question is about
 
 _PAGE_ROWS: Final = 256  # for which months are worked out: a few milliseconds of the loop's time
-_SCANNED_ROWS: Final = 1 << 18  # that one page looks at
-_APART_NS: Final = (
-    35 * DAY_NS + MARGIN_NS
-)  # an account's current or last month ends no further from the calendar's
+_PAGE_ACCOUNTS_MIN: Final = 4
+# An account's current or last month starts no further from the calendar's.
+_APART_NS: Final = 35 * DAY_NS + MARGIN_NS
 
 
-def months_of_account(ledger: Ledger, account: int, place: int, spec: PeriodSpec, now_ns: int) -> MonthsPage:
+def starts_of(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int) -> Period:
+    """Return a range in which the months of all accounts start that a period stands for."""
+    common = NO_BILLINGS.named(spec, now_ns, ledger.features[place].zone)
+    if not common:
+        return Period(0, TIME_END_NS)
+    return Period(max(common[0].start_ns - _APART_NS, 0), min(common[-1].end_ns + _APART_NS, TIME_END_NS))
+
+
+def months_of_account(
+    ended: EndedMonths, account: int, place: int, spec: PeriodSpec, now_ns: int
+) -> MonthsPage:
     """Return what an account has used of a feature in the months that a period stands for."""
-    first = next(ledger.tables.chain(account, place), -1)
-    rows = []
+    ledger, rows = ended.ledger, []
     for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[place].zone):
-        row = -1 if first < 0 else core.find_month(ledger.tables.native, first, month.start_ns)
-        nothing = MonthRow(account, month.start_ns, month.end_ns, int128.to_bytes(0), int128.to_bytes(0))
-        rows.append(nothing if row < 0 else _row_of(ledger, ledger.tables.months[row]))
+        found = ended.month_at(account, place, month.start_ns)
+        rows.append(
+            _row_of(account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1])
+        )
     return MonthsPage(rows)
 
 
-def months_with_usage(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int, cursor: int) -> MonthsPage:
-    """Return a page of the months that a period stands for, in which accounts have used a feature. The cursor is a row's number."""
-    zone = ledger.features[place].zone
-    common = NO_BILLINGS.named(spec, now_ns, zone)
-    starts = {month.start_ns for month in common}
-    low = common[0].start_ns - _APART_NS if common else 0
-    high = min(common[-1].end_ns + _APART_NS, TIME_END_NS) if common else TIME_END_NS
-    scanned = ledger.tables.months[cursor : cursor + _SCANNED_ROWS]
-    near = np.flatnonzero(
-        (scanned["feature"] == place) & (scanned["end_ns"] > low) & (scanned["end_ns"] <= high)
-    )
-    rows = []
-    for month in scanned[near[:_PAGE_ROWS]]:
-        own = ledger.billings.months_of(int(month["account"]))
-        period = Period(int(month["start_ns"]), int(month["end_ns"]))
-        if (
-            period in own.named(spec, now_ns, zone, near=period)
-            if own.billings
-            else period.start_ns in starts
-        ):
-            rows.append(_row_of(ledger, month))
-    cursor += int(near[_PAGE_ROWS]) if len(near) > _PAGE_ROWS else len(scanned)
-    return MonthsPage(rows, cursor if cursor < len(ledger.tables.months) else -1)
+def page_accounts(starts: Period) -> int:
+    """Return how many accounts a page of `months_with_usage` has, for a range of `starts_of`."""
+    return max(_PAGE_ROWS // max((starts.end_ns - starts.start_ns) // _APART_NS - 2, 1), _PAGE_ACCOUNTS_MIN)
+
+
+def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: int) -> list[int]:
+    """Return the first accounts above one that may have used a feature in a month that starts in a range, ascending."""
+    months = ended.ledger.tables.months
+    is_near = (starts.start_ns <= months["start_ns"]) & (months["start_ns"] < starts.end_ns)
+    accounts = months["account"][is_near & (months["feature"] == place)]
+    if after >= 0:
+        accounts = accounts[accounts > np.uint64(after)]
+    shed = islice(ended.accounts(ended.shed_months(starts), after), count)
+    return sorted({*np.unique(accounts)[:count].tolist(), *shed})[:count]
+
+
+def months_with_usage(
+    ended: EndedMonths, place: int, spec: PeriodSpec, now_ns: int, cursor: int
+) -> MonthsPage:
+    """Return a page of the months that a period stands for, in which accounts have used a feature. The cursor is an account."""
+    ledger, rows = ended.ledger, []
+    zone, starts = ledger.features[place].zone, starts_of(ledger, place, spec, now_ns)
+    common = {month.start_ns for month in NO_BILLINGS.named(spec, now_ns, zone)}
+    count, shed_months = page_accounts(starts), ended.shed_months(starts)
+    accounts = users_of(ended, place, starts, cursor - 1, count + 1)
+    for account in accounts[:count]:
+        own = ledger.billings.months_of(account)
+        for month in ended.sealed_months(account, place, shed_months):
+            period = Period(month.start_ns, month.end_ns)
+            if not own.billings:
+                is_named = period.start_ns in common
+            else:
+                is_near = starts.start_ns <= period.start_ns < starts.end_ns
+                is_named = is_near and period in own.named(spec, now_ns, zone, near=period)
+            if is_named:
+                rows.append(_row_of(account, month))
+    return MonthsPage(rows, accounts[count] if len(accounts) > count else -1)
 
 
 def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None = None) -> MonthsPage:
@@ -79,11 +100,5 @@ def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None 
     return MonthsPage(rows, cursor + _PAGE_ROWS if cursor + _PAGE_ROWS < billings.count else -1)
 
 
-def _row_of(ledger: Ledger, month: Row) -> MonthRow:
-    """Return a month; one that a grace time has closed, as it was then."""
-    account, start_ns = int(month["account"]), int(month["start_ns"])
-    included, over = (int128.to_bytes(number_of(month[name])) for name in ("included", "over"))
-    for note in ledger.notes.of(account, int(month["feature"]), SealedMonth):
-        if note.start_ns == start_ns:
-            included, over = note.included, note.over
-    return MonthRow(account, start_ns, int(month["end_ns"]), included, over)
+def _row_of(account: int, month: Month) -> MonthRow:
+    return MonthRow(account, month.start_ns, month.end_ns, *month.figures[:2])

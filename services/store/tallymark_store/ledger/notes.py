@@ -1,10 +1,11 @@
 """Per-account facts that a recount needs and that the rows of grants and months don't keep.
 
-Notes are append-only and carry the offset of their record, so the notes of uncommitted records come last.
+Notes carry the offset of their record, so the notes of uncommitted records come last. They leave memory with their months (ADR 50).
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TypeVar
 
 import msgspec
@@ -88,6 +89,11 @@ Note = Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | Sealed
 N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved, Suspended)
 
 
+def time_of(note: SealedMonth | Settled) -> int:
+    """Return an instant of the month to which a note belongs."""
+    return note.start_ns if isinstance(note, SealedMonth) else note.used_ns
+
+
 def revised_amount(amount: int, difference: int) -> int:
     """Return a grant's amount after a revision."""
     return amount if amount == UNLIMITED else min(max(amount + difference, 0), limits.VALUE_MAX)
@@ -102,15 +108,26 @@ class Notes:
 
     def __init__(self, encoded: bytes = b"") -> None:
         """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
-        self.all: list[Note] = []
+        self._all: list[Note] = []  # in the order of the log; with some that were dropped
+        self._dropped: dict[int, int] = {}  # by the `id` of each of these, the offset that has dropped it
+        # By uncommitted records that drop notes: offset, chain, its former notes, and the dropped ones.
+        self._drops: deque[tuple[int, tuple[int, int], list[Note], list[Note]]] = deque()
         self.kept_accounts: list[int] = []
         self._by_chain: dict[tuple[int, int], list[Note]] = {}
         for note in msgspec.msgpack.decode(encoded, type=list[Note]) if encoded else ():
             self.add(note)
 
+    def __len__(self) -> int:
+        return len(self._all)
+
+    @property
+    def all(self) -> list[Note]:
+        """The notes in the order of the log."""
+        return [note for note in self._all if id(note) not in self._dropped]
+
     def add(self, note: Note) -> None:
         """Add a note of the log's last record."""
-        self.all.append(note)
+        self._all.append(note)
         if isinstance(note, KeptWindow):
             self.kept_accounts.append(note.account)
         self._by_chain.setdefault((note.account, note.place), []).append(note)
@@ -119,9 +136,20 @@ class Notes:
         """Return an account's notes of one kind about a feature, the oldest first."""
         return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
 
-    def settled_instants(self, account: int, place: int) -> list[int]:
-        """Return the bounds that make the instant of each `Settled` an interval."""
-        return [one.used_ns + after for one in self.of(account, place, Settled) for after in (0, 1)]
+    def drop_before(self, offset: int, account: int, place: int, time_ns: int) -> None:
+        """Drop a chain's notes of the months before an instant, and each `Rollover` that a later one has replaced."""
+        notes = self._by_chain.get((account, place), [])
+        latest = {note.grant: note for note in notes if isinstance(note, Rollover)}
+        dropped: list[Note] = [
+            note
+            for note in notes
+            if (isinstance(note, Rollover) and note is not latest[note.grant])
+            or (isinstance(note, SealedMonth | Settled) and time_of(note) < time_ns)
+        ]
+        if dropped:
+            self._drops.append((offset, (account, place), notes, dropped))
+            self._dropped |= dict.fromkeys(map(id, dropped), offset)
+            self._by_chain[account, place] = [note for note in notes if id(note) not in self._dropped]
 
     def carried(self, account: int, place: int, grant: int) -> Carried:
         """Return what the latest `Rollover` of a grant has."""
@@ -140,15 +168,33 @@ class Notes:
             ]
         return found
 
+    def settle(self, end_offset: int) -> None:
+        """Forget, now or later, the notes that the committed records below an offset have dropped."""
+        if not self._drops:
+            return
+        while self._drops and self._drops[0][0] < end_offset:
+            self._drops.popleft()
+        if not self._drops and 4 * len(self._dropped) > len(self._all):
+            self._all, self._dropped = self.all, {}
+
     def take_back(self, applied: int) -> None:
-        """Take back the notes of the records from an offset on."""
-        while self.all and self.all[-1].offset >= applied:
-            note = self.all.pop()
-            self._by_chain[note.account, note.place].pop()
+        """Take back what the records from an offset on have added and dropped."""
+        while self._drops and self._drops[-1][0] >= applied:
+            _, chain, self._by_chain[chain], dropped = self._drops.pop()
+            for note in dropped:
+                del self._dropped[id(note)]
+        while self._all and self._all[-1].offset >= applied:
+            note = self._all.pop()
+            of_chain = self._by_chain[note.account, note.place]
+            while of_chain and of_chain[-1].offset >= applied:
+                of_chain.pop()
 
     def encode(self, applied: int) -> bytes:
         """Return the notes as of the folded offset."""
-        end = len(self.all)
-        while end and self.all[end - 1].offset >= applied:
+        end = len(self._all)
+        while end and self._all[end - 1].offset >= applied:
             end -= 1
-        return msgspec.msgpack.encode(self.all[:end])
+        notes, dropped = self._all[:end], self._dropped
+        if dropped:
+            notes = [note for note in notes if dropped.get(id(note), applied) >= applied]
+        return msgspec.msgpack.encode(notes)

@@ -162,7 +162,7 @@ class Outlines:
             terms = self._all_terms(account, place)
         else:  # the rows lack only the instants of the plans' steps, and of new amounts
             instants = [0, *(step[0] for plan in plans for step in plan.steps[1:])]
-            instants += ledger.notes.settled_instants(account, place)
+            instants += ledger.settled_instants(account, place)
             terms = list(map(_instant, [*instants, *(one.until_ns for one in former)]))
         if any(plan.has_own_windows for plan in plans):
             windows, rows = ledger.windows(account, place), list(ledger.tables.chain(account, place))

@@ -17,13 +17,12 @@ from tallymark_core.library import core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.messages import FeatureLine, PlanLine
+from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.account_grants import DEFAULT, Source, is_payable
-from tallymark_store.ledger.notes import Settled
+from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.replay import Use, uses_of
 from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
-from tallymark_store.ledger.state import Ledger
-from tallymark_store.ledger.usage_rows import read_usage_row
 from tallymark_store.ledger.versions import OWN
 
 _Figures = list[int]  # included, over, and the overage under a hard limit
@@ -36,8 +35,8 @@ class PlanUsage:
         has_replayed: whether some month has taken a replay.
     """
 
-    def __init__(self, ledger: Ledger, account: int) -> None:
-        self._ledger, self._account = ledger, account
+    def __init__(self, ended: EndedMonths, account: int) -> None:
+        self._ended, self._ledger, self._account = ended, ended.ledger, account
         self.has_replayed = False
 
     def lines(self, plans: list[PlanLine], months: Sequence[tuple[int, FeatureLine]]) -> list[PlanLine]:
@@ -96,8 +95,8 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.notes.of(self._account, place, Settled)
-        return not settled or not any(month.start_ns <= one.used_ns < month.end_ns for one in settled)
+        settled = ledger.settled_instants(self._account, place)[::2]
+        return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
     def _is_opened(self, place: int, month: FeatureLine) -> bool:
         beginning = self._ledger.versions.beginnings[place]
@@ -123,20 +122,17 @@ class PlanUsage:
             return None
         if ledger.is_stale(self._account, place):
             return None
-        usages, starts = ledger.tables.usages, [line.start_ns for line in plans]
-        times = usages["start_ns"]
-        for number in ledger.tables.usage_chain(core.first_grant(ledger.tables.native, self._account, place)):
-            if month.start_ns <= times.item(number) < month.end_ns:
-                row = read_usage_row(usages, number)
-                at = bisect_right(starts, row.start_ns) - 1
-                if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
-                    at = self._default_line(plans, place, row.start_ns)
-                elif row.last_ns >= plans[at].end_ns:
-                    return None
-                if at < 0 or row.source != OWN:
-                    return None
-                for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
-                    found[at][column] += amount
+        starts = [line.start_ns for line in plans]
+        for row in self._ended.rows_in(self._account, place, Period(month.start_ns, month.end_ns)):
+            at = bisect_right(starts, row.start_ns) - 1
+            if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
+                at = self._default_line(plans, place, row.start_ns)
+            elif row.last_ns >= plans[at].end_ns:
+                return None
+            if at < 0 or row.source != OWN:
+                return None
+            for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
+                found[at][column] += amount
         return found if tuple(map(sum, zip(*found, strict=True))) == _totals(month) else None
 
     def _is_base(self, line: PlanLine, place: int) -> bool:
@@ -153,14 +149,13 @@ class PlanUsage:
         """Return the figures of each line, and then of the remainder. `last` is the last line that may have the feature."""
         self.has_replayed = True
         found = [[0, 0, 0] for _ in range(len(plans) + 1)]
-        for use in uses_of(self._ledger, self._account, place):
-            if use.month_end_ns == month.end_ns:
-                for source, amount in use.covered:
-                    found[self._line_of(plans, place, source, use.time_ns)][0] += amount
-                if use.over:
-                    figures = found[self._line_of_overage(plans, place, use)]
-                    figures[1] += use.over
-                    figures[2] += use.hard
+        for use in uses_of(self._ended, self._account, place, Period(month.start_ns, month.end_ns)):
+            for source, amount in use.covered:
+                found[self._line_of(plans, place, source, use.time_ns)][0] += amount
+            if use.over:
+                figures = found[self._line_of_overage(plans, place, use)]
+                figures[1] += use.over
+                figures[2] += use.hard
         _fit(found, _totals(month), -1 if self._is_opened(place, month) else last)
         return found
 

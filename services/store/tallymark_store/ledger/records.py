@@ -11,7 +11,8 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import PlanLine
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
-from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.ledger.notes import SealedMonth, Settled
 from tallymark_store.ledger.rules.facts import Fact
 from tallymark_store.ledger.rules.phases import Phase, Timeline, Word, phases_before
 from tallymark_store.ledger.rules.rollover import Carried
@@ -96,6 +97,14 @@ class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keeps_former: bool  # a grace time has closed the month, so its figures until now get a note
 
 
+class Shedding(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a recount changes of a chain's shed months. The tables lose the months before the summary's starting point."""
+
+    summary: bytes  # a `ShedSummary`
+    records: list[tuple[int, bytes]]  # each `EndedMonth` after its month
+    notes: list[SealedMonth | Settled]  # of months that return to the tables
+
+
 class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
     """An account's use of a feature, counted again. Of usage rows and months it has those that change."""
 
@@ -108,6 +117,10 @@ class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
     measured_ns: Word  # as in the core's `tm_history`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
     withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, as in `postings`
+    shedding: Shedding | None = (
+        None  # from rules 13 on; with it, `row_count` may drop rows from the chain's end
+    )
+    until_ns: Word = TIME_END_NS  # no month differs from this instant on
 
 
 class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=True):

@@ -2,6 +2,8 @@
 
 The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant causes a change within a
 row's interval, the row has to be **measured** from raw events. Until then the row counts at its start time, and the recount stays due.
+
+A replay begins at a starting point, and makes another one at the end of each month that is shed (`shedding`).
 """
 
 from __future__ import annotations
@@ -9,7 +11,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter as Sums
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -17,9 +20,11 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.account_grants import DEFAULT, AccountGrants, Counter, Source, is_payable
+from tallymark_store.ledger.ended_months import EndedMonths, Month, record_month
 from tallymark_store.ledger.notes import SealedMonth, Settled
 from tallymark_store.ledger.offers import Offers
 from tallymark_store.ledger.overage_changes import OverageChanges, with_posted
@@ -33,6 +38,16 @@ from tallymark_store.ledger.records import (
 )
 from tallymark_store.ledger.reservations import Held
 from tallymark_store.ledger.reserved_usage import ReservedUsage, ended_windows
+from tallymark_store.ledger.shedding import (
+    NO_MONTH,
+    Reach,
+    Replayed,
+    changed_times,
+    months_to_load,
+    reaches,
+    shedding_of,
+)
+from tallymark_store.ledger.starting_points import ORIGIN, StartingPoint
 from tallymark_store.ledger.tables import number_of
 from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
 from tallymark_store.ledger.versions import BEFORE_BOOKS, OWN, UNMEASURED
@@ -42,12 +57,28 @@ if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
 
+_POINT_WORK: Final = 5  # `Replay.work` of making a starting point and its month record
+_REMEMBERED_MONTHS: Final = 2  # for which starting points have a month's usage
+
+
 class Replay(NamedTuple):
     """The result of a recount."""
 
     recount: AccountRecount
     unmeasured: Period | None  # the event times whose raw events have to be read
     work: int  # grows as the time that the replay has taken: about one for each row and each window
+
+
+class UnreadMonthsError(Exception):
+    """A recount needs the month records of some UTC months."""
+
+    def __init__(self, months: range) -> None:
+        super().__init__(months)
+        self.months = months
+
+
+class _DifferenceError(Exception):
+    """A replay has found another starting point than the one that its reach rejoins."""
 
 
 class Use(NamedTuple):
@@ -91,6 +122,8 @@ def replay(
     measured: Sequence[UsageRow] = (),
     *,
     gives_up: bool = False,
+    ended: EndedMonths | None = None,
+    last_month: int = NO_MONTH,
 ) -> Replay:
     """Count an account's use of a feature again.
 
@@ -102,8 +135,26 @@ def replay(
         sealed_ns: a grace time has closed the months that end before this instant.
         measured: rows to add: those of raw events, and the opposites of the rows that had these events.
         gives_up: whether the raw events are gone, so that no row is measured.
+        ended: reads the shed months, if the caller has loaded them.
+        last_month: the UTC month up to which months are shed.
+
+    Raises:
+        UnreadMonthsError: a shed month has changed, and `ended` is None.
     """
-    return _Replayer(ledger, account, place, gives_up=gives_up).run(measured, now_ns, sealed_ns)
+    for held in ledger.reservations.of(account, place).values() if last_month != NO_MONTH else ():
+        if held.made_ns and now_ns < held.kept_ns:  # its settlement may draw on the windows of that time
+            last_month = min(last_month, month_number(held.made_ns) - 1)
+    replayer = _Replayer(ledger, account, place, gives_up=gives_up)
+    terms = replayer.terms
+    if (changed := replayer.changed_times(measured)) is None:
+        return replayer.run(None, measured, now_ns, sealed_ns, last_month)
+    if ended is None:
+        raise UnreadMonthsError(months_to_load(terms, changed))
+    for reach in reaches(ended, terms, changed, beyond=_REMEMBERED_MONTHS):
+        with suppress(_DifferenceError):
+            replayer = _Replayer(ledger, account, place, gives_up=gives_up)
+            return replayer.run(reach, measured, now_ns, sealed_ns, last_month)
+    raise AssertionError("the last reach rejoins nothing")
 
 
 def expected_work(ledger: Ledger, account: int, place: int) -> int:
@@ -121,9 +172,12 @@ def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherite
     return _Replayer(ledger, account, place, gives_up=True).inherited_by(key)
 
 
-def uses_of(ledger: Ledger, account: int, place: int) -> list[Use]:
-    """Return an account's usage of a feature in the order of time. The account has a grant, or usage."""
-    return _Replayer(ledger, account, place, gives_up=True).uses()
+def uses_of(ended: EndedMonths, account: int, place: int, month: Period) -> list[Use]:
+    """Return an account's usage of a feature in one of its months, in the order of time. The account has a grant, or usage."""
+    replayer, reach = _Replayer(ended.ledger, account, place, gives_up=True), None
+    if month.start_ns < replayer.terms.shed.point.time_ns:
+        reach = next(reaches(ended, replayer.terms, month))._replace(rejoins=None)
+    return replayer.uses(reach, month)
 
 
 def outlasting_of(
@@ -151,8 +205,8 @@ class _Replayer:
     def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
         self._ledger, self._account, self._place = ledger, account, place
         self._first = next(ledger.tables.chain(account, place))
-        self._terms = AccountGrants(ledger, account, place)
-        plans = [source.plan for source in self._terms.sources if source.plan is not None]
+        self.terms = AccountGrants(ledger, account, place)
+        plans = [source.plan for source in self.terms.sources if source.plan is not None]
         self._offers = Offers(ledger, account, place, plans)
         self._stored = usage_rows(ledger.tables, self._first)
         self._gives_up = gives_up
@@ -161,54 +215,89 @@ class _Replayer:
             BEFORE_BOOKS: [0, TIME_END_NS],
         }  # by source
         self._measured_ns = ledger.measured_ns(account, place)
-        self._months = {
-            int(one["start_ns"]): _Month(
-                self._terms.month_at(max(int(one["start_ns"]), 0)).end_ns,
-                number_of(one["included"]),
-                number_of(one["over"]),
-                prepaid=int(one["prepaid"]),
-            )
-            for one in self._terms.opening_months
-        }
+        self._reach = Reach(self.terms.shed.point, {})
+        self._notes: list[SealedMonth | Settled] = [
+            *ledger.notes.of(account, place, SealedMonth),
+            *ledger.notes.of(account, place, Settled),
+        ]
+        self._shed_rows: list[UsageRow] = []  # of the reach
+        self._months: dict[int, _Month] = {}  # by start
+        self._cuts: list[
+            tuple[int, int]
+        ] = []  # the times and months of the starting points to make, the next one last
+        self._points: list[tuple[StartingPoint, StartingPoint]] = []  # as in `Replayed`
+        self._last_point = self._point = self._reach.start  # the last one, and the last one that is usable
         self._postings = OverageChanges()
         self._result: list[UsageRow] = []
         self._unmeasured: list[Period] = []
         self._uses: list[Use] = []
 
-    def run(self, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int) -> Replay:
-        """Replay the rows, and return what changes."""
-        self._replay(measured)
+    def changed_times(self, measured: Sequence[UsageRow]) -> Period | None:
+        """Return `shedding.changed_times`."""
+        return changed_times(self.terms, [*self._stored, *measured, *self._earlier_events()])
+
+    def run(
+        self, reach: Reach | None, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int, last_month: int
+    ) -> Replay:
+        """Replay the rows, and return what changes. Raises _DifferenceError."""
+        rows = self._begin(reach, measured)
+        stored = self._stored_months()
+        if reach is not None or last_month != NO_MONTH:
+            self._plan_cuts(rows, stored, max(last_month, self.terms.shed.point.month))
+        self._replay(rows)
         unmeasured = None
         if spans := self._unmeasured:
             unmeasured = Period(min(one.start_ns for one in spans), max(one.end_ns for one in spans))
+        months, changed = self._recounted_months(stored, sealed_ns)
+        has_changed = bool(changed or unmeasured or self._postings.over or self._postings.withheld)
+        shedding, kept, row_count = None, self._result, max(len(self._result), len(self._stored))
+        if reach is not None or self._point != self._reach.start:
+            replayed = Replayed(self._points, self._point, sorted(self._result), months, self._notes)
+            shedding = shedding_of(self.terms, self._reach, replayed)
+            kept = [row for row in kept if self._is_from(self._point, row.start_ns)]
+            row_count = len(kept)
+        sources, rejoins = self.terms.sources, self._reach.rejoins
+        # Shedding alone leaves the rows of grants as they are, and with them the state of alerts.
+        is_due = has_changed or last_month == NO_MONTH or self._ledger.is_stale(self._account, self._place)
+        until_ns = TIME_END_NS
+        if rejoins is not None and all(one.end_ns <= rejoins.time_ns for one in changed):
+            before, after = (
+                {row for row in some if row.start_ns >= rejoins.time_ns}
+                for some in (self._stored, self._result)
+            )
+            until_ns = rejoins.time_ns if before == after else TIME_END_NS
         recount = AccountRecount(
             self._account,
-            [use for source in self._terms.sources if (use := self._grant_use(source, now_ns)) is not None],
-            max(len(self._result), len(self._stored)),
-            self._changed_rows(),
-            self._changed_months(sealed_ns),
+            [use for one in sources if is_due and (use := self._grant_use(one, now_ns)) is not None],
+            row_count,
+            self._changed_rows(kept, row_count),
+            self._with_returning(changed, months),
             self._postings.over,
             self._measured_ns,
             is_final=unmeasured is None,
             withheld=self._postings.withheld,
+            shedding=shedding,
+            until_ns=until_ns,
         )
-        sources = self._terms.sources
         windows = sum(1 + len(one.carried) // 30 for source in sources for one in source.counters)
         terms = sum(len(source.terms) for source in sources)
-        return Replay(recount, unmeasured, _work_of(len(self._stored), len(sources)) + windows + terms)
+        work = _work_of(len(self._stored) + len(self._shed_rows), len(sources)) + windows + terms
+        return Replay(recount, unmeasured, work + _POINT_WORK * len(self._points))
 
     def inherited_by(self, key: int) -> Inherited:
         """Replay the rows before a plan grant, and return what its first window begins with."""
-        source = next(one for one in self._terms.sources if one.offset == key)
+        source = next(one for one in self.terms.sources if one.offset == key)
         self._stored = [row for row in self._stored if row.start_ns < source.starts_ns]
-        self._replay(())
-        first = self._terms.counter(source, source.starts_ns)
+        self._replay(self._begin(None))
+        first = self.terms.counter(source, source.starts_ns)
         return Inherited(first.kept, first.beyond, first.carried)
 
-    def uses(self) -> list[Use]:
-        """Replay the rows, and return what each interval has drawn."""
-        self._replay(())
-        return self._uses
+    def uses(self, reach: Reach | None, month: Period) -> list[Use]:
+        """Replay the rows, and return what each interval of a month has drawn."""
+        if reach is not None and max(reach.records, default=NO_MONTH) < self.terms.shed.point.month:
+            self._stored = [row for row in self._stored if row.start_ns < month.end_ns]
+        self._replay(self._begin(reach))
+        return [use for use in self._uses if use.month_end_ns == month.end_ns]
 
     def room_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
         """Replay the rows before an instant, with settlements that are still to come.
@@ -216,42 +305,104 @@ class _Replayer:
         Return what ended amounts cover of the settlements, plus what is left at `now_ns`, minus the overage.
         """
         self._stored = [row for row in self._stored if row.start_ns < changed_ns]
-        settled = self._replay((), pending)
+        settled = self._replay(self._begin(None), pending)
         settled.draw_until(now_ns)
         room = sum(share for _, share in settled.covered_at(now_ns + 1)) - sum(use.over for use in self._uses)
-        for source in self._terms.in_force(now_ns):
-            counter = self._terms.counter(source, now_ns)
+        for source in self.terms.in_force(now_ns):
+            counter = self.terms.counter(source, now_ns)
             if (amount := source.amount_in(counter, now_ns)) != UNLIMITED:
                 room += max(amount - counter.used, 0)
         return room
 
-    def _replay(self, measured: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
+    def _replay(self, rows: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
         """Replay the rows, one interval after the other. No row has the usage of the `pending` settlements."""
-        rows = _netted([*self._stored, *measured, *self._earlier_events()])
         for source in {row.source for row in rows} - self._spans.keys():
-            self._spans[source] = self._terms.load_spans(source)
-        notes = self._ledger.notes.of(self._account, self._place, Settled)
-        settled = ReservedUsage(notes, pending, rows, self._terms, self._offers)
+            self._spans[source] = self.terms.load_spans(source)
+        notes = [note for note in self._notes if isinstance(note, Settled)]
+        settled = ReservedUsage(notes, pending, rows, self.terms, self._offers)
         month, first = Period(0, 0), 0
         while first < len(rows):
             time_ns = rows[first].start_ns
+            self._cut_until(time_ns, settled)
             settled.draw_until(time_ns)
-            month = month if time_ns < month.end_ns else self._terms.month_at(time_ns)
-            interval, end = self._terms.interval_at(time_ns, month), first
+            month = month if time_ns < month.end_ns else self.terms.month_at(time_ns)
+            interval, end = self.terms.interval_at(time_ns, month), first
             while end < len(rows) and rows[end].start_ns < interval.end_ns:
                 end += 1
             self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
             first = end
+        self._cut_until(TIME_END_NS, settled)
         return settled
 
     def _earlier_events(self) -> list[UsageRow]:
         """Return a row that stands for the events from before the feature to which a new grant has made the feature apply."""
-        applies_ns = self._terms.applies_ns
+        applies_ns = self.terms.applies_ns
         until_ns = min(self._ledger.unmeasured_ns(self._place), self._measured_ns or TIME_END_NS)
         if max(applies_ns, 1) >= until_ns:
             return []
-        self._measured_ns = max(applies_ns, 1)
         return [UsageRow(applies_ns, applies_ns, until_ns - 1, UNMEASURED, 1)]
+
+    # ------------------------------------------------------------ starting points
+
+    def _begin(self, reach: Reach | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
+        """Go to the start of a reach, or else to the starting point in memory. Return the rows from there on."""
+        if reach is not None:
+            self._reach, self._last_point, self._point = reach, reach.start, reach.start
+            self._shed_rows = [row for record in reach.records.values() for row in record.rows]
+            self._notes[:0] = [note for record in reach.records.values() for note in record.notes]
+        start, rejoins = self._reach.start, self._reach.rejoins
+        if start != ORIGIN:
+            self.terms.restore(start)
+        skipped = Period(0, 0) if rejoins is None else Period(rejoins.time_ns, self.terms.shed.point.time_ns)
+        for _, start_ns, end_ns, included, over, prepaid, *_ in self.terms.opening_months.tolist():
+            if (
+                start_ns < end_ns
+                and self._is_from(start, start_ns)
+                and not skipped.start_ns <= start_ns < skipped.end_ns
+            ):
+                end_ns = self.terms.month_at(max(start_ns, 0)).end_ns
+                self._months[start_ns] = _Month(end_ns, number_of(included), number_of(over), prepaid=prepaid)
+        if earlier := self._earlier_events():
+            self._measured_ns = max(self.terms.applies_ns, 1)
+        rows = _netted([*self._shed_rows, *self._stored, *measured, *earlier])
+        return [row for row in rows if self._is_from(start, row.start_ns)]
+
+    @staticmethod
+    def _is_from(point: StartingPoint, time_ns: int) -> bool:
+        return point.time_ns <= time_ns or point.month == NO_MONTH
+
+    def _plan_cuts(self, rows: Iterable[UsageRow], stored: Iterable[int], last_month: int) -> None:
+        """Plan a starting point after each UTC month, up to one, that has a record, or in which a month with usage ends."""
+        months, end_ns, until_ns = set(self._reach.records), -1, month_bounds(last_month).end_ns
+        for time_ns in sorted({*(row.start_ns for row in rows), *stored, *self._months}):
+            if end_ns <= max(time_ns, 0) < until_ns:
+                end_ns = self.terms.month_at(max(time_ns, 0)).end_ns
+                months.add(record_month(end_ns))
+        self._cuts = [
+            (self.terms.month_at(month_bounds(month).end_ns).start_ns, month)
+            for month in sorted(months, reverse=True)
+            if self._reach.start.month < month <= last_month
+        ]
+
+    def _cut_until(self, time_ns: int, settled: ReservedUsage) -> None:
+        """Make the starting points up to an instant. Raises _DifferenceError."""
+        terms, rejoins = self.terms, self._reach.rejoins
+        while self._cuts and self._cuts[-1][0] <= time_ns:
+            cut_ns, month = self._cuts.pop()
+            settled.draw_until(cut_ns - 1)
+            # Rows that have yet to be measured stay in the tables, and so do all later ones.
+            is_usable = not self._unmeasured and not settled.has_drawn_across(cut_ns)
+            digest = terms.digest_before(cut_ns) if is_usable else None
+            point = StartingPoint(cut_ns, month, digest, terms.sources[-1].rule, terms.saved(cut_ns))
+            self._points.append((self._last_point, point))
+            if rejoins is not None and month == rejoins.month:
+                if point != rejoins:
+                    raise _DifferenceError
+                point = terms.shed.point
+                terms.restore(point)
+            self._last_point = point
+            if is_usable:
+                self._point = point
 
     # ------------------------------------------------------------ drawing
 
@@ -267,8 +418,8 @@ class _Replayer:
         for row in rows:
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
                 costs[row.source != BEFORE_BOOKS] += row.cost
-        if costs and time_ns >= self._terms.applies_ns:
-            in_force = self._terms.in_force(time_ns)
+        if costs and time_ns >= self.terms.applies_ns:
+            in_force = self.terms.in_force(time_ns)
             if costs[False]:
                 self._use(in_force, time_ns, costs[False], _Month(0, *[int128.MAX] * 4))
             if costs[True]:
@@ -314,7 +465,7 @@ class _Replayer:
         reserved: Sequence[tuple[Source, int]] = (),
     ) -> int:
         """Use grants up, or give back to them. Return the change of the overage. Ended windows have covered `reserved`."""
-        terms = self._terms
+        terms = self.terms
         windows = [(source, terms.counter(source, time_ns)) for source in sources]
         if len(windows) > 1:
             windows.sort(key=lambda one: self._offers.rank(one[0], one[1], time_ns))
@@ -342,7 +493,7 @@ class _Replayer:
 
     def _grant_use(self, source: Source, now_ns: int) -> GrantUse | None:
         """Return a source's last window that has begun, and the window before; None where the source needs no row."""
-        terms = self._terms
+        terms = self.terms
         time_ns = max(min(now_ns, source.at(now_ns).expires_ns - 1), source.starts_ns)
         if source.offset == DEFAULT and source.at(now_ns).amount == NOTHING:
             return None
@@ -374,10 +525,10 @@ class _Replayer:
             tables.grants[row]["every"] == EVERY_DEFAULT for row in tables.chain(self._account, self._place)
         )
 
-    def _changed_rows(self) -> list[RowUse]:
-        """Return the rows that differ from the stored ones. The newest row comes first: most events are in it."""
-        rows = sorted(self._result, reverse=True)
-        rows += [FREE] * (len(self._stored) - len(rows))
+    def _changed_rows(self, kept: Iterable[UsageRow], count: int) -> list[RowUse]:
+        """Return those of a chain's new rows that differ from the stored ones. The newest row comes first: most events are in it."""
+        rows = sorted(kept, reverse=True)
+        rows += [FREE] * (count - len(rows))
         stored = [FREE] * (len(rows) - len(self._stored)) + self._stored
         return [
             RowUse(
@@ -394,23 +545,68 @@ class _Replayer:
             if row != stored[at]
         ]
 
-    def _changed_months(self, sealed_ns: int) -> list[MonthUse]:
-        stored = {start: _Month(*rest) for start, *rest in self._ledger.months_of(self._first)}
-        noted = {note.start_ns for note in self._ledger.notes.of(self._account, self._place, SealedMonth)}
-        found = []
+    def _stored_months(self) -> dict[int, Month]:
+        """Return by start the months of the reach and of the tables, as they are before the recount."""
+        point = self.terms.shed.point
+        months = [Month(*one) for one in self._ledger.months_of(self._first) if self._is_from(point, one[0])]
+        months += [
+            one
+            for record in self._reach.records.values()
+            for one in record.months
+            if self._is_month(one.start_ns)
+        ]
+        return {one.start_ns: one for one in months}
+
+    def _is_month(self, start_ns: int) -> bool:
+        """Return whether a month starts at an instant. A backdated billing day replaces months."""
+        return self.terms.month_at(max(start_ns, 0)).start_ns == start_ns
+
+    def _recounted_months(
+        self, stored: dict[int, Month], sealed_ns: int
+    ) -> tuple[list[Month], list[MonthUse]]:
+        """Return the months that are shed before or after the recount, and all months that change."""
+        noted = {note.start_ns for note in self._notes if isinstance(note, SealedMonth)}
+        shed_ns = max(self._point.time_ns, self.terms.shed.point.time_ns)
+        months, changed = [], []
         for start_ns in sorted({*stored, *self._months}):
-            old = stored.get(start_ns)
-            new = self._months.get(start_ns) or _Month(self._terms.month_at(max(start_ns, 0)).end_ns)
-            new = _Month(new.end_ns, new.included, new.over, min(new.hard, new.over, limits.VALUE_MAX))
-            if new != old:
-                included, over = map(int128.to_bytes, (new.included, new.over))
-                keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._is_spanned(new.end_ns)
-                found.append(MonthUse(start_ns, new.end_ns, included, over, new.hard, keeps))
-        return found
+            found = self._months.get(start_ns) or _Month(self.terms.month_at(max(start_ns, 0)).end_ns)
+            new = Month(
+                start_ns,
+                found.end_ns,
+                found.included,
+                found.over,
+                min(found.hard, found.over, limits.VALUE_MAX),
+            )
+            is_shed = new.end_ns <= shed_ns
+            if is_shed and (start_ns in self._months or self._is_month(start_ns)):
+                months.append(new)
+            if new == stored.get(start_ns):
+                continue
+            keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._is_spanned(new.end_ns)
+            if keeps and is_shed:
+                old = stored.get(start_ns) or Month(*new[:2], 0, 0, 0)
+                self._notes.append(SealedMonth(0, self._account, self._place, start_ns, *old.figures))
+            changed.append(_month_use(new, keeps_former=keeps and not is_shed))
+        return months, changed
+
+    def _with_returning(self, changed: list[MonthUse], months: Iterable[Month]) -> list[MonthUse]:
+        """Return the months that change, and the shed months that return to the tables."""
+        found = {
+            one.start_ns: _month_use(one, keeps_former=False)
+            for one in months
+            if one.end_ns > self._point.time_ns
+        }
+        found |= {one.start_ns: one for one in changed}
+        return [found[start_ns] for start_ns in sorted(found)]
 
     def _is_spanned(self, time_ns: int) -> bool:
         """Return whether a stored row has usage from both sides of an instant. A month that ends there has no figures yet."""
-        return any(row.cost and row.start_ns < time_ns <= row.last_ns for row in self._stored)
+        rows = (*self._shed_rows, *self._stored)
+        return any(row.cost and row.start_ns < time_ns <= row.last_ns for row in rows)
+
+
+def _month_use(month: Month, *, keeps_former: bool) -> MonthUse:
+    return MonthUse(month.start_ns, month.end_ns, *month.figures, keeps_former)
 
 
 def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:

@@ -59,6 +59,7 @@ class ReservedUsage:
     ) -> None:
         self._terms, self._offers = terms, offers
         notes = [*notes, *pending]
+        self._instants = [note.used_ns for note in notes]
         self._amounts = [note.amount for note in notes]  # that no window has covered yet
         self._costs: Sums[int] = Sums()  # likewise, by the instant of the usage
         for note in pending:
@@ -85,6 +86,13 @@ class ReservedUsage:
                     self._amounts[number] -= share
                     self._costs[used_ns] -= share
                     self._covered[used_ns].append((source, share))
+
+    def has_drawn_across(self, time_ns: int) -> bool:
+        """Return whether usage from an instant on may have drawn on a window that has ended before that instant."""
+        return any(
+            used_ns >= time_ns and min(self._ended.get(number, ()), default=time_ns) < time_ns
+            for number, used_ns in enumerate(self._instants)
+        )
 
     def covered_at(self, time_ns: int) -> list[tuple[Source, int]]:
         """Return, once, what ended windows have covered of the usage of an instant."""

@@ -28,7 +28,7 @@ from tallymark_store.ledger.draw_tables import Drawing, draw_tables
 from tallymark_store.ledger.feature_rows import FeatureRows
 from tallymark_store.ledger.grant_events import GrantEvents, read_grants
 from tallymark_store.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
-from tallymark_store.ledger.notes import Notes
+from tallymark_store.ledger.notes import Notes, Settled
 from tallymark_store.ledger.openings import Openings
 from tallymark_store.ledger.outlasting import OutlastingReservations
 from tallymark_store.ledger.outlines import Outlines
@@ -44,6 +44,7 @@ from tallymark_store.ledger.records import (
 from tallymark_store.ledger.replay import inherited_by
 from tallymark_store.ledger.reservations import Reservations
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
+from tallymark_store.ledger.starting_points import ShedSummaries
 from tallymark_store.ledger.subscriptions import Subscriptions
 from tallymark_store.ledger.tables import HARD, Rows, Tables, number_of
 from tallymark_store.ledger.usage_rows import take_recount, usage_rows
@@ -65,6 +66,7 @@ class Ledger:
         versions: of the features, by event time.
         openings: the balances behind which no recount goes.
         notes: what else a recount needs.
+        shed: the starting points of the chains whose ended months lie in month records.
         urgent: the accounts and features whose recounts the leader writes right behind the last record.
         reservations: of the accounts.
         outlasting: what ended amounts cover of the reservations.
@@ -89,6 +91,7 @@ class Ledger:
         self.versions = Versions()
         self.openings = Openings()
         self.notes = Notes()
+        self.shed = ShedSummaries()
         self.urgent: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()
         self.outlasting = OutlastingReservations(self)
@@ -242,7 +245,7 @@ class Ledger:
             usages = usages[np.isin(usages["source"], list(switched))]
             take_out_loads(self, usages[np.isin(usages["source"], list(before.applied))], offset, last_ns)
             chains = zip(usages["account"].tolist(), usages["feature"].tolist(), strict=True)
-            self.urgent = dict.fromkeys(chains)
+            self.urgent = dict.fromkeys([*chains, *self.shed.with_loads(switched)])
             firsts = [core.first_grant(self.tables.native, account, place) for account, place in self.urgent]
             self.tables.make_stale(offset, np.array(firsts, np.int64))
 
@@ -411,7 +414,16 @@ class Ledger:
             self.versions.beginnings.get(place),
             core.first_grant(self.tables.native, account, place),
         )
-        return beginning is not None and (beginning.has_opening or bool(self.tables.annexes[first]["usage"]))
+        return beginning is not None and (
+            beginning.has_opening
+            or bool(self.tables.annexes[first]["usage"])
+            or self.shed.of(account, place).last_ns >= 0
+        )
+
+    def settled_instants(self, account: int, place: int) -> list[int]:
+        """Return the bounds that make the instant of each `Settled` an interval."""
+        instants = [one.used_ns for one in self.notes.of(account, place, Settled)]
+        return [one + after for one in (*self.shed.of(account, place).settled, *instants) for after in (0, 1)]
 
     def plan_grants(self, account: int, place: int) -> dict[int, PlanGrant]:
         """Return by key the grants of a feature that follow from an account's subscriptions."""
@@ -426,7 +438,7 @@ class Ledger:
         )
 
     def months_of(self, first: int) -> Iterator[tuple[int, int, int, int, int]]:
-        """Yield the months of the chain that a grant begins: start, end, included, over, and the overage under a hard limit."""
+        """Yield the months that the tables have of the chain that a grant begins, as `ended_months.Month`."""
         row = int(self.tables.annexes[first]["month"]) - 1
         while row >= 0:
             _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
@@ -482,6 +494,10 @@ class Ledger:
         """Return whether the recount for a grant that starts at an instant would have to measure the usage of that time."""
         if starts_ns < min(self.unmeasured_ns(place), self.measured_ns(account, place) or TIME_END_NS):
             return True
+        shed = self.shed.of(account, place)
+        # The judge reads no shed row. It only knows that none spans the start of a month.
+        if shed.first_ns < starts_ns <= shed.last_ns:
+            return self.month_of(account, place, starts_ns).start_ns != starts_ns
         first = core.first_grant(self.tables.native, account, place)
         return first >= 0 and any(
             row.start_ns < starts_ns <= row.last_ns for row in usage_rows(self.tables, first)
@@ -530,22 +546,29 @@ class Ledger:
                 self.caps.release(change, former, place, offset, append_ns)
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
-                for recount in change.accounts:
-                    take_recount(self, place, recount, offset, append_ns)
-                    self.outlasting.forget(recount.account, place)
-                draws.review(
-                    self,
-                    [one.account for one in change.accounts if one.is_final],
-                    place,
-                    offset,
-                    append_ns,
-                    arms=False,
-                )
+                self._take_recounts(change, place, offset, append_ns)
         elif not isinstance(change, Review):
             if self.features:
                 self.postings.note_posted(offset, change.end)
         elif (place := self.place_of(change.feature)) >= 0:
             draws.review(self, change.accounts, place, offset, append_ns)
+
+    def _take_recounts(self, change: Recount, place: int, offset: int, append_ns: int) -> None:
+        # A recount that wasn't due sheds months. It changes grants only if it has found a difference.
+        undue = {
+            one.account for one in change.accounts if one.shedding and not self.is_stale(one.account, place)
+        }
+        changed = [one for one in change.accounts if one.grants or one.account not in undue]
+        if undue:
+            draws.review(
+                self, [one.account for one in changed if one.account in undue], place, offset, append_ns
+            )
+        for recount in change.accounts:
+            take_recount(self, place, recount, offset, append_ns)
+            self.outlasting.forget(recount.account, place)
+        draws.review(
+            self, [one.account for one in changed if one.is_final], place, offset, append_ns, arms=False
+        )
 
     def take_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
         """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
@@ -593,6 +616,8 @@ class Ledger:
     def settle(self, end_offset: int, append_ns: int) -> None:
         """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
         self.subscriptions.settle(end_offset)
+        self.shed.settle(end_offset)
+        self.notes.settle(end_offset)
         if self.caps is not None:
             self.account_caps.settle(end_offset)
             self.caps.counts.settle(end_offset, append_ns)
@@ -619,6 +644,7 @@ class Ledger:
         }
         self.beginnings = {uid: one for uid, one in self.beginnings.items() if one.offset < applied}
         self.notes.take_back(applied)
+        self.shed.take_back(applied)
         self.urgent = {}
         self._use_features()
         self.openings = self.openings.only([self.place_of(uid) for uid in self.beginnings])

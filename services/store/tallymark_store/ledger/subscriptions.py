@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -20,22 +20,28 @@ from tallymark_store.ledger.rules.phases import (
 )
 
 _NONE: Final[Timelines] = {}
-_Facts = Mapping[str, Sequence[Fact]]  # of one account, by group; replaced, and never changed
+_DECODED_MAX: Final = 2_048  # accounts whose timelines are kept decoded
+_ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_timelines: Final = msgspec.msgpack.Decoder(dict[str, list[Phase]]).decode
+_decode_facts: Final = msgspec.msgpack.Decoder(dict[str, list[Fact]]).decode
 
 
 class _Stored(msgspec.Struct, array_like=True):
     plans: list[tuple[int, PlanRecord]]
-    timelines: dict[int, dict[str, list[Phase]]]
-    facts: dict[int, dict[str, list[Fact]]] = {}
+    timelines: dict[int, msgspec.Raw]
+    facts: dict[int, msgspec.Raw] = {}
 
 
 class Subscriptions:
-    """The subscriptions of one ledger.
+    """The subscriptions of one ledger. They are kept encoded, which takes a quarter of the memory.
 
     Attributes:
         plans: by code and version.
         accounts: that have ever subscribed, in the order of the log.
         capped: the uids of the features that some plan or override has had caps for.
+        memory_bytes: about the memory of the timelines and facts; those that were taken back still count.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
@@ -43,35 +49,48 @@ class Subscriptions:
         stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored([], {})
         self.plans: dict[tuple[str, int], PlanVersion] = {}
         self.accounts = list(stored.timelines)
-        self._timelines: dict[int, Timelines] = dict(stored.timelines)
-        self._facts: dict[int, _Facts] = dict(stored.facts)
-        # By uncommitted records: offset, account, former timelines, former facts.
-        self._replaced: list[tuple[int, int, Timelines, _Facts | None]] = []
         self.capped: set[int] = set()
-        # Of phases and facts; those that were taken back still count.
-        self._entry_count = sum(len(phases) for own in stored.timelines.values() for phases in own.values())
-        self._entry_count += sum(len(facts) for own in stored.facts.values() for facts in own.values())
+        self.memory_bytes = 0
+        # By account, each a map by group.
+        self._timelines: dict[int, bytes] = {}
+        self._facts: dict[int, bytes] = {}
+        self._decoded: dict[int, Timelines] = {}
+        # By uncommitted records: offset, account, former timelines, former facts.
+        self._replaced: list[tuple[int, int, bytes | None, bytes | None]] = []
         for offset, record in stored.plans:
             self.add_plan(record, offset)
-        for timelines in stored.timelines.values():
+        for account, raw in stored.timelines.items():
+            timelines = _decode_timelines(raw)
+            self._put(self._timelines, account, timelines)
             for timeline in timelines.values():
                 self._note_caps(timeline)
+        for account, raw in stored.facts.items():
+            self._put(self._facts, account, _decode_facts(raw))
 
-    @property
-    def memory_bytes(self) -> int:
-        """About the memory of the timelines and facts."""
-        return 700 * len(self._timelines) + 300 * self._entry_count
+    def _put(self, table: dict[int, bytes], account: int, by_group: object) -> None:
+        former = table.get(account)
+        table[account] = encoded = _encode(by_group)
+        self.memory_bytes += len(encoded) + (_ENTRY_OVERHEAD if former is None else -len(former))
 
     def _note_caps(self, phases: Timeline) -> None:
         self.capped.update(uid for phase in phases for uid, one in phase.overrides.items() if one.caps)
 
     def of(self, account: int) -> Timelines:
         """Return an account's timelines."""
-        return self._timelines.get(account, _NONE)
+        if (found := self._decoded.get(account)) is None:
+            if (encoded := self._timelines.get(account)) is None:
+                return _NONE
+            if len(self._decoded) >= _DECODED_MAX:
+                self._decoded.clear()
+            found = self._decoded[account] = _decode_timelines(encoded)
+        return found
 
     def facts_of(self, account: int, group: str) -> Sequence[Fact]:
         """Return the facts of an account's subscriptions in a group, in the order of their calls."""
-        return self._facts.get(account, {}).get(group, ())
+        return self._all_facts(account).get(group, ())
+
+    def _all_facts(self, account: int) -> dict[str, list[Fact]]:
+        return _decode_facts(self._facts[account]) if account in self._facts else {}
 
     def next_number(self, account: int) -> int:
         """Return a number above those of an account's phases."""
@@ -95,18 +114,16 @@ class Subscriptions:
 
     def change(self, change: TimelineChange, offset: int) -> None:
         """Apply a change of the record at an offset."""
-        former = self.of(change.account)
+        account, group, former = change.account, change.group, self.of(change.account)
         if former is _NONE:
-            self.accounts.append(change.account)
+            self.accounts.append(account)
         self._note_caps(change.phases)
-        facts = self._facts.get(change.account)
-        self._replaced.append((offset, change.account, former, facts))
+        self._replaced.append((offset, account, self._timelines.get(account), self._facts.get(account)))
         if change.facts:
-            known = self.facts_of(change.account, change.group)
-            self._facts[change.account] = {**(facts or {}), change.group: [*known, *change.facts]}
-        timeline = change.applied_to(former.get(change.group, ()))
-        self._entry_count += len(change.facts) + len(timeline) - len(former.get(change.group, ()))
-        self._timelines[change.account] = {**former, change.group: timeline}
+            facts = self._all_facts(account)
+            self._put(self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]})
+        self._put(self._timelines, account, {**former, group: change.applied_to(former.get(group, ()))})
+        self._decoded.pop(account, None)
 
     def settle(self, end_offset: int) -> None:
         """Forget what the committed records below an offset have replaced."""
@@ -116,15 +133,16 @@ class Subscriptions:
     def take_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
         self._undo(self._timelines, self._facts, applied)
+        self._decoded.clear()
         self._replaced = [one for one in self._replaced if one[0] < applied]
         del self.accounts[len(self._timelines) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < applied}
 
-    def _undo(self, timelines: dict[int, Timelines], facts: dict[int, _Facts], applied: int) -> None:
+    def _undo(self, timelines: dict[int, bytes], facts: dict[int, bytes], applied: int) -> None:
         for offset, account, former, former_facts in reversed(self._replaced):
             if offset < applied:
                 break
-            if former is _NONE:
+            if former is None:
                 del timelines[account]
             else:
                 timelines[account] = former
@@ -143,14 +161,22 @@ class Subscriptions:
         if not timelines:
             return b""
         plans = [(one.offset, one.record) for one in self.plans.values() if one.offset < applied]
-        return msgspec.msgpack.encode((plans, timelines, facts) if facts else (plans, _as_earlier(timelines)))
+        if not facts:
+            return _encode((plans, _as_earlier(timelines)))
+        tables = (
+            {account: msgspec.Raw(one) for account, one in table.items()} for table in (timelines, facts)
+        )
+        return _encode((plans, *tables))
 
 
-def _as_earlier(timelines: dict[int, Timelines]) -> object:
+def _as_earlier(timelines: dict[int, bytes]) -> object:
     """Return timelines as a release without facts encodes them, so that the digests of replicas agree in an upgrade."""
     astuple = msgspec.structs.astuple
     return {
-        account: {group: [astuple(one)[:EARLIER_FIELDS] for one in phases] for group, phases in own.items()}
+        account: {
+            group: [astuple(one)[:EARLIER_FIELDS] for one in phases]
+            for group, phases in _decode_timelines(own).items()
+        }
         for account, own in timelines.items()
     }
 

@@ -7,7 +7,7 @@ the change back, and checkpoints and digests can reflect the folded offset.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import numpy as np
@@ -219,6 +219,13 @@ class Tables:
             yield row
             row = int(following[row]) - 1
 
+    def month_chain(self, first: int) -> Iterator[int]:
+        """Yield the months of the chain that a grant begins."""
+        row, following = int(self.annexes[first]["month"]) - 1, self.months["next"]
+        while row >= 0:
+            yield row
+            row = int(following[row]) - 1
+
     def chain(self, account: int, place: int) -> Iterator[int]:
         """Yield the rows of an account's grants of a feature; the first one has the book."""
         row = core.first_grant(self.native, account, place)
@@ -316,6 +323,13 @@ class Tables:
         core.keep_usage(self.ready(), offset, row)
         return self._usages.array[row]
 
+    def drop(self, offset: int, *, months: Iterable[int], usages: Iterable[int]) -> None:
+        """Remove some months and usage rows. The last rows of the tables take their places, so the tables shrink."""
+        for row in sorted(months, reverse=True):
+            core.drop_month(self.ready(), offset, row)
+        for row in sorted(usages, reverse=True):
+            core.drop_usage(self.ready(), offset, row)
+
     def made_stale(self, offset: int) -> Rows:
         """Return the first grants of the chains whose recounts the records from an offset on have made due. These records aren't committed."""
         rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
@@ -392,13 +406,19 @@ class Tables:
 
     def earlier_months(self, applied: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
-        copy = self.months.copy()
+        copy = self._with_dropped(self.months, LedgerCounters.MONTH_CHANGES)
         return copy[: core.earlier_months(self.native, applied, copy)]
 
     def earlier_usages(self, applied: int) -> Rows:
         """Return a copy of the usage rows as of the folded offset."""
-        copy = self.usages.copy()
+        copy = self._with_dropped(self.usages, LedgerCounters.USAGE_CHANGES)
         return copy[: core.earlier_usages(self.native, applied, copy)]
+
+    def _with_dropped(self, rows: Rows, changes: int) -> Rows:
+        """Return a copy of a table, with room for the rows that its changes have dropped."""
+        copy = np.zeros(len(rows) + self.counters.item(changes), rows.dtype)
+        copy[: len(rows)] = rows
+        return copy
 
     def fill(
         self, grants: Rows, annexes: Rows, months: Rows, usages: Rows, postings: Rows, feature_count: int

@@ -7,15 +7,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.account_grants import DEFAULT
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.plan_rows import PlanRows
-from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
+from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, Shedding, WindowUse
+from tallymark_store.ledger.starting_points import decode_summary
 from tallymark_store.ledger.suspended_marks import resume_marks
 from tallymark_store.ledger.tables import HARD, IS_WITHHELD, Rows, Tables, number_of
 from tallymark_store.ledger.windows import PlanState, Window, Windows
@@ -79,22 +82,60 @@ def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: in
     if not rows or any(use.grant not in rows and use.grant != DEFAULT for use in recount.grants):
         raise RemoteProtocolError(f"the recount at offset {offset} names a grant that isn't in the log")
     first = next(tables.chain(account, place))
-    windows, writer = ledger.windows(account, place), PlanRows(tables, ledger.notes, account, place, offset)
-    for use in recount.grants:
-        row = (
-            rows[use.grant] if use.grant in rows else core.add_default(tables.ready(), account, place, offset)
+    if recount.grants:
+        windows, writer = (
+            ledger.windows(account, place),
+            PlanRows(tables, ledger.notes, account, place, offset),
         )
-        resume_marks(ledger, row, offset, append_ns)
-        writer.write(row, windows, _windows_of(use))
+        for use in recount.grants:
+            row = (
+                rows[use.grant]
+                if use.grant in rows
+                else core.add_default(tables.ready(), account, place, offset)
+            )
+            resume_marks(ledger, row, offset, append_ns)
+            writer.write(row, windows, _windows_of(use))
+    shed_ns = (
+        0 if recount.shedding is None else _take_shedding(ledger, first, recount, recount.shedding, offset)
+    )
     _take_rows(tables, first, recount.row_count, recount.rows, offset)
     for month in recount.months:
-        _take_month(ledger, first, month, offset)
+        if month.end_ns > shed_ns:
+            _take_month(ledger, first, month, offset)
     postings = [(time_ns, value, 0) for time_ns, value in recount.postings]
     postings += [(time_ns, 0, value) for time_ns, value in recount.withheld]
     for posting in sorted(postings, key=itemgetter(0)):  # the core merges neighbours with the same time
         core.post_overage(tables.ready(), offset, account, place, *posting)
     head = tables.keep_grant(offset, first)
     head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
+    if not recount.is_final:
+        tables.counters[LedgerCounters.HAS_STALE] = 1
+
+
+def _take_shedding(
+    ledger: Ledger, first: int, recount: AccountRecount, shedding: Shedding, offset: int
+) -> int:
+    """Move the starting point of the chain that a grant begins, and drop what lies before it. Return its time."""
+    tables, account, place = ledger.tables, recount.account, ledger.tables.grants["feature"].item(first)
+    try:
+        summary = decode_summary(shedding.summary)
+    except msgspec.DecodeError as error:
+        raise RemoteProtocolError(f"the recount at offset {offset} has no starting point: {error}") from error
+    time_ns, ends = summary.point.time_ns, tables.months["end_ns"]
+    ledger.shed.put(offset, account, place, shedding.summary, shedding.records)
+    tables.drop(
+        offset,
+        months=[row for row in tables.month_chain(first) if ends.item(row) <= time_ns],
+        usages=list(tables.usage_chain(first))[max(recount.row_count, 0) :],
+    )
+    ledger.notes.drop_before(offset, account, place, time_ns)
+    for note in shedding.notes:
+        ledger.notes.add(msgspec.structs.replace(note, offset=offset))
+    if any(load.spans not in ([], [0, TIME_END_NS]) for load in summary.loads):
+        # The core asks for an outline of a chain that has changed, and only the outline has the spans of shed loads.
+        head = tables.keep_grant(offset, first)
+        head["changed_ns"] = max(int(head["changed_ns"]), 1)
+    return time_ns
 
 
 def _take_rows(tables: Tables, first: int, count: int, changed: list[RowUse], offset: int) -> None:

@@ -17,6 +17,7 @@ from tallymark_store.fold.corrections import Correction, Corrections
 from tallymark_store.ledger.caps.counts import kept, loaded, stored
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes
+from tallymark_store.ledger.starting_points import ShedSummaries
 from tallymark_store.ledger.subscriptions import Subscriptions
 from tallymark_store.ledger.tables import Rows
 from tallymark_store.partition.account_names import AccountNames, Table
@@ -129,6 +130,9 @@ class AccountState:
             own["ledger.notes"] = msgspec.msgpack.encode(
                 [one for one in notes if self._is_of(place, one.account)]
             )
+        if "ledger.shed" in parts:
+            summaries = ShedSummaries(bytes(parts["ledger.shed"]))
+            own["ledger.shed"] = summaries.encode(self._fold.applied, partial(self._is_of, place)) or None
         return own
 
     def _reservations_of(self, place: int) -> bytes:

@@ -40,6 +40,7 @@ from tallymark_store.fold.correction_steps import Step, encode_correction, packe
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.ledger.billing_changes import billing_change
+from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.months import months_of_account, months_with_usage
 from tallymark_store.ledger.postings import event_rows, metric_keys
 from tallymark_store.ledger.records import encode_ledger_change
@@ -105,6 +106,10 @@ class Run:
     def ledger(self):
         return self.partition.judged.ledger
 
+    @property
+    def ended(self):
+        return EndedMonths(self.ledger, self.partition.fold.month_records)
+
     def put_feature(self, version, books):
         record = FeatureRecord(3, version, self.feature, [TOKENS.uid], UTC, books=books)
         self.driver.control(0, RecordKind.FEATURE, encode_feature(record), record, self.now)
@@ -157,7 +162,7 @@ class Run:
         self.now += 1_000
 
     def month(self, account, name):
-        (row,) = months_of_account(self.ledger, account, 0, named_period(name), self.now).rows
+        (row,) = months_of_account(self.ended, account, 0, named_period(name), self.now).rows
         return int128.from_bytes(row.included), int128.from_bytes(row.over)
 
     # ------------------------------------------------------------ random steps
@@ -263,7 +268,7 @@ class Run:
         assert not len(self.ledger.tables.postings)
         fold = self.partition.fold
         alerts = [alert_of(record) for record in fold.alerts.at(range(fold.alerts.count))]
-        listed = months_with_usage(self.ledger, 0, to_spec(ALL_TIME), self.now, 0).rows
+        listed = months_with_usage(self.ended, 0, to_spec(ALL_TIME), self.now, 0).rows
         for account, known in enumerate(self.accounts):
             known.pass_time(self.now)
             assert [model.alert_of(alert) for alert in alerts if alert.account_id == account] == known.alerts
@@ -393,7 +398,7 @@ def test_monthly_grants_move_with_the_billing_day():
     run.store(Event(2, "tokens", 1))
     assert resets(2) == Anchor(0, 17, 0, AUCKLAND).period_at(run.now).end_ns
     run.restart()
-    assert len(months_with_usage(run.ledger, 0, current_billing_period(), run.now, 0).rows) == 1
+    assert len(months_with_usage(run.ended, 0, current_billing_period(), run.now, 0).rows) == 1
     run.driver.check_digests()
 
 

@@ -233,7 +233,7 @@ def test_a_timeline_of_rules_12_keeps_its_past_and_what_it_has_scheduled():
     past, account.ledger.terms_ns = account.timeline[0], at("03-05")
     account.call("03-06", SubscriptionUpdate(1, "large", 3))
     assert account.shown() == ["02-10 large/1x2", "03-06 large/1x3", "04-01 large/2x3", "08-01"]
-    assert account.timeline[0] is past
+    assert account.timeline[0] == past
     account.call("03-07", SubscriptionWithdraw(1))
     assert account.shown()[2:] == ["04-01 large/2x3"]
 

@@ -21,6 +21,8 @@ from tallymark_store.corrections.month_accounts import recorded_accounts
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.ledger.ended_months import EndedMonths
+from tallymark_store.ledger.months import users_of
 from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.partition.partition import Partition
 
@@ -104,13 +106,12 @@ class PageAccounts:
         self._add(accounts, has_more=len(accounts) >= self._count)
 
     async def _users_of(self, place: int, starts: Period) -> npt.NDArray[np.uint64]:
-        """Return the accounts with a month of a feature that starts within a range."""
+        """Return the next accounts that may have a month of a feature that starts within a range."""
         if place < 0:
             return np.zeros(0, np.uint64)
-        months = self._partition.judged.ledger.tables.months
-        is_near = (months["start_ns"] > starts.start_ns) & (months["start_ns"] < starts.end_ns)
-        found: npt.NDArray[np.uint64] = months["account"][is_near & (months["feature"] == place)]
-        return found
+        ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
+        await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._count)
+        return np.array(users_of(ended, place, starts, after, self._count), np.uint64)
 
     # ------------------------------------------------------------ closed bills
 

@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from tallymark_core.library import core
 from tallymark_framing.turns import Turns
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import InvalidRequestError
@@ -49,7 +48,7 @@ from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.frozen_plan_lines import frozen_lines
 from tallymark_store.fold.parts import counting
 from tallymark_store.fold.rules import TERMS
-from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.plan_lines import plan_lines
 from tallymark_store.ledger.plan_usage import PlanUsage
 from tallymark_store.partition.partition import Partition
@@ -95,6 +94,7 @@ class BillsPage:
         self._rows = 0
         self._turns = Turns()
         ledger = partition.judged.ledger
+        self._ended = EndedMonths(ledger, partition.fold.month_records)
         self._is_whole = is_whole(read.asked)
         self._has_terms = partition.judged.rules.version >= TERMS
         self._has_plans = self._is_whole if read.view is View.SHOWN else self._has_terms
@@ -200,7 +200,7 @@ class BillsPage:
             if read.asked.by_line and read.accounts is not None and not (is_omitted and is_empty(bill)):
                 bill = self._with_empty_lines(bill, layout)
             if self._has_plans:
-                usage = PlanUsage(self._partition.judged.ledger, account)
+                usage = PlanUsage(self._ended, account)
                 bill = self._with_plans(bill, usage)
                 if usage.has_replayed:
                     await self._turns.step()
@@ -313,6 +313,10 @@ class BillsPage:
             return closed or BillInfo(
                 account, period.month, period.start_ns, period.end_ns, state, [], [], name
             )
+        if layout.features and (
+            shed := self._ended.shed_months(Period(layout.features[0].start_ns, period.end_ns))
+        ):
+            await self._ended.load(self._offload, shed, account, account)
         usage: list[UsageLine] = []
         corrected = self._corrected_lines(account, layout) if view is View.REVIEW else set()
         if view is not View.REVIEW or closed is not None or is_joined or corrected:
@@ -390,30 +394,16 @@ class BillsPage:
         self, account: int, slots: list[Slot], *, keeps_empty: bool
     ) -> tuple[list[FeatureLine], list[FeatureLine]]:
         """Return an account's lines as its bill has them, and as they would be if no grace time had closed them."""
-        ledger = self._partition.judged.ledger
         shown, present = [], []
         for subject, start_ns, end_ns, is_sealed, *_ in slots:
-            tables, place = ledger.tables if subject.number >= 0 else None, subject.number
-            first = -1 if tables is None else core.first_grant(tables.native, account, place)
-            row = -1 if tables is None or first < 0 else core.find_month(tables.native, first, start_ns)
-            if tables is None or row < 0:
-                line = kept = FeatureLine(subject.source.uid, start_ns, end_ns, _ZERO, _ZERO, 0, is_sealed)
+            uid, place = subject.source.uid, subject.number
+            if place < 0 or (found := self._ended.month_at(account, place, start_ns)) is None:
+                line = kept = FeatureLine(uid, start_ns, end_ns, _ZERO, _ZERO, 0, is_sealed)
             else:
-                _, _, _, included, over, hard, *_ = tables.months[row].item()
-                line = kept = FeatureLine(
-                    subject.source.uid, start_ns, end_ns, included.tobytes(), over.tobytes(), hard, is_sealed
-                )
-                for note in ledger.notes.of(account, place, SealedMonth):
-                    if note.start_ns == start_ns:
-                        kept = FeatureLine(
-                            subject.source.uid,
-                            start_ns,
-                            end_ns,
-                            note.included,
-                            note.over,
-                            note.hard,
-                            is_sealed=True,
-                        )
+                month, sealed = found
+                line = kept = FeatureLine(uid, start_ns, end_ns, *month.figures, is_sealed)
+                if sealed is not month:
+                    kept = FeatureLine(uid, start_ns, end_ns, *sealed.figures, is_sealed=True)
             if keeps_empty or is_used(kept):
                 shown.append(kept)
             if keeps_empty or is_used(line):
