@@ -748,3 +748,18 @@ async def test_keys_with_the_same_size_and_checksum_are_two_objects(monkeypatch)
     for value in (b"a", b"b", b"a"):
         await taker._keys([KeyValue(b"plans/pro", value, 1, 1, 1)])
     assert len(taker._written) == 2
+
+
+def test_a_backup_writes_little_of_the_log_again() -> None:
+    """A large last object stays, and the objects of a log stay few however many backups there are."""
+    assert taking.lasting_parts([taking.PART_BYTES - 1]) == 1
+    assert taking.lasting_parts([taking.PART_BYTES - 1, 100]) == 1
+    sizes: list[int] = []
+    written, step = 0, 100_000
+    for _ in range(500):
+        kept = taking.lasting_parts(sizes)
+        full, rest = divmod(sum(sizes[kept:]) + step, taking.PART_BYTES)
+        sizes[kept:] = [*[taking.PART_BYTES] * full, rest]
+        written += sum(sizes[kept:])
+    assert len(sizes) < 16
+    assert written < 8 * 500 * step

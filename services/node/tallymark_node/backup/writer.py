@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -40,7 +40,8 @@ from tallymark_store.replicas.packed_records import unpack_records
 
 T = TypeVar("T")
 
-PART_BYTES: Final = 8 * 1024 * 1024  # of the log in one object; the next backup replaces a smaller one
+PART_BYTES: Final = 8 * 1024 * 1024  # of the log in one object; later backups join smaller ones
+SMALL_PART_BYTES: Final = 64 * 1024  # the next backup always replaces such a last object
 CUTS_MAX: Final = 8  # cuts that are tried, with a pause that grows
 ATTEMPTS: Final = 5  # at reading a partition's log, or its files, of one cut
 RETRY_S: Final = 0.5  # the first pause
@@ -331,8 +332,7 @@ class Taker:
         """Return the parts of an earlier backup that are of this very log, and are still needed."""
         plan = loan.plan
         parts = [part for part in earlier if part.end <= plan.log_end]
-        if parts and parts[-1].bytes < PART_BYTES:
-            parts.pop()  # else there would be many small parts some day
+        del parts[lasting_parts([part.bytes for part in parts]) :]
         needed = [part for part in parts if part.end > plan.log_start]
         if not needed or needed[0].start > plan.log_start:
             return []
@@ -365,6 +365,22 @@ class Taker:
         if not await self._is_there(name, len(data)):
             await self._write(name, data)
         return LogPart(name, start, end, len(data), crc, first.epoch, first.append_ns, epoch, append_ns)
+
+
+def lasting_parts(sizes: Sequence[int]) -> int:
+    """Return how many of a log's objects, given their bytes, the next backup keeps; it writes the rest again.
+
+    An object is written again only when the later ones are as large, so a backup's size follows the new log, and a log has few
+    small objects.
+    """
+    kept, later = len(sizes), 0
+    for place in reversed(range(len(sizes))):
+        if sizes[place] >= PART_BYTES:
+            break
+        if sizes[place] <= max(later, SMALL_PART_BYTES):
+            kept = place
+        later += sizes[place]
+    return kept
 
 
 def document(summary: Summary) -> dict[str, Any]:
