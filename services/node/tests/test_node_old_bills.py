@@ -243,6 +243,22 @@ async def test_a_review_stops_after_the_change_unless_the_metric_carries_over(si
     assert await reviewed("stored") == ([5, 6, 7, 8, 9], [6, 7, 8, 9])
 
 
+async def test_recounts_of_an_open_month_make_no_review(site, visits):
+    client = site.client
+    await client.features.create(Feature("api", [Draw("calls")]))
+    await client.plans.create(Plan("pro", {"api": Allowance(100)}))
+    await client.subscribe(1, "pro", when=at(7, 1))
+    for month in (7, 8):
+        await site.use(1, 5, month)
+    await site.close(7, 8)
+    for day in (20, 12, 8):
+        await client.grant(1, "api", 1, id=f"from {day}", starts_at=at(9, day))
+        await client.ingest(Event(1, "calls", 150, at(9, day)))
+        await client.entitlement(1, "api")
+    await site.close(9)
+    assert {view for view, *_ in visits} == {View.CLOSING}
+
+
 async def test_accounts_that_have_left_are_not_visited(site, visits):
     client = site.client
     await client.features.create(Feature("api", [Draw("calls")]))

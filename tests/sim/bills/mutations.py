@@ -134,7 +134,7 @@ _PLANS = Options(count=4, faults=False, metrics=("sum",))
 _GRANTS = Options(count=4, faults=False, sender=False, plans=False, metrics=("sum",))
 
 ALL = [
-    Mutation("overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "mark_batch", lambda *_: None)]),
+    Mutation("overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "mark_batch", lambda *_, **__: None)]),
     Mutation("overlook_loads", "BILL-3", _SMALL, lambda: [(fold, "mark_switch", lambda *_: None)]),
     Mutation("forget_earlier_adjustments", "BILL-3", _SMALL, _forget_earlier_adjustments),
     Mutation("change_closed_bills", "BILL-2", _SMALL, _show_closed_bills_as_they_are_now),

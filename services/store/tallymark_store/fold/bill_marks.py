@@ -76,6 +76,11 @@ class Marks(msgspec.Struct, dict=True):
                 self.ends[account] = until_ns
         self._put(account, Marked(mark, True, offset, known.reviewed, known.seen))
 
+    def extend(self, account: int, until_ns: int, offset: int) -> None:
+        """Let an account's due mark, if it has one, reach as far as an effect of its cause does."""
+        if self.ends.get(account, TIME_END_NS) < until_ns:
+            self.mark(account, self.accounts[account].mark, offset, until_ns=until_ns)
+
     def _put(self, account: int | None, marked: Marked) -> None:
         if account is None:
             self.of_all = marked

@@ -46,6 +46,8 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
         if marks.until_ns and fold.rules.version >= TERMS:
             _mark_new_grants(marks, recount, offset)
+            # Usage that has moved within a month changes no month, but may change what the month carries over.
+            marks.extend(recount.account, recount.until_ns, offset)
 
 
 def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) -> None:
@@ -60,9 +62,6 @@ def _mark_new_grants(marks: Marks, recount: AccountRecount, offset: int) -> None
     """Mark an account whose backdated grant may cover what a plan had covered. That changes no month."""
     seen = marks.seen_of(recount.account)
     starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
-    # Usage that has moved within a month may change what the month carries over.
-    if recount.shedding is None or (recount.grants and recount.until_ns == TIME_END_NS):
-        starts += [row.start_ns for row in recount.rows if row.end_ns <= marks.until_ns]
     if recount.shedding is not None and recount.shedding.records and recount.grants:
         shed_ns = max(month_bounds(recount.shedding.records[0][0]).start_ns - MONTH_NS_MAX, 0)
         if shed_ns < marks.until_ns:

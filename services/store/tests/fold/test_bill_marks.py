@@ -13,7 +13,10 @@ def test_a_mark_ends_with_the_last_of_its_causes() -> None:
     marks.mark(2, LATE, 2)
     marks.mark(2, LATE, 3, until_ns=60)
     assert marks.ends_of([1, 2]) == {1: 70}
-    marks.mark(None, LATE, 4)
+    for account in (1, 3):
+        marks.extend(account, 90, 4)
+    assert (marks.ends_of([1, 2]), marks.due(3)) == ({1: 90}, None)
+    marks.mark(None, LATE, 5)
     assert marks.ends_of([1, 2]) == {}
 
 
