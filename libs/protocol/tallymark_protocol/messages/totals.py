@@ -62,7 +62,7 @@ class Row(Message, frozen=True, gc=False):
     spans: list[int] = []  # the ranges of event time in which a part counts: start, end, start, end
 
 
-class GroupValue(Message, frozen=True, gc=False):
+class GroupValue(Message, frozen=True, gc=False, order=True):
     """One dimension value of a group. Kind 0: a value; 1: the property was missing; 2: all undeclared values."""
 
     kind: int

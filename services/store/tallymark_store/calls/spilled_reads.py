@@ -36,7 +36,7 @@ def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, chec
         starts = [(0, first, end), (1, first, end)]
         if fold.billings.count:
             starts.append((1, first + OWN_MONTH, end + OWN_MONTH))
-        check(units_between(state.spilled, slots, account, starts))
+        check(units_between(state.spilled, slots, [account], starts))
 
 
 def alerts_loader(fold: Fold, call: StoreAlerts) -> Callable[[], None] | None:

@@ -34,8 +34,9 @@ from tallymark_store.corrections.event_costs import (
     voided_costs,
 )
 from tallymark_store.corrections.plans import Standing, standing_of
-from tallymark_store.corrections.whole_days import Amount, DayCosts, posted_amount, whole_days
+from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, posted_amount, whole_days
 from tallymark_store.corrections.work import Tools
+from tallymark_store.fold.wanted_units import units_between
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.tables import Rows, Tables
 from tallymark_store.ledger.usage_rows import UsageRow, read_usage_row
@@ -86,6 +87,7 @@ class Measurement:
         offload = self._tools.offload
         await offload(self._subtract_stored)
         standing = await offload(standing_of, self._corrections)
+        await self._load_days()
         await self._measure_posted(standing)
         for slot, usage in self._slots.items():
             days = DayCosts(self._partition.fold, self._versions, self._place, slot, usage)
@@ -98,6 +100,15 @@ class Measurement:
                 await self._add(await offload(self._within, costs), "cost")
         await offload(self._add_heads)
         return self._rows
+
+    async def _load_days(self) -> None:
+        """Have a thread read the spilled day cells that `_add_days` may need."""
+        slots = [slot for slot in (*self._slots, *self._posting_slots) if slot >= 0]
+        for account, period in self._times.items() if len(self._times) <= _ALONE_MAX else ():
+            days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns
+            units = units_between(self._partition.fold.state.spilled, slots, [account], [days])
+            if not units.are_loaded():
+                await self._tools.offload(units.load)
 
     async def _measure_posted(self, standing: Standing) -> None:
         """Move the overage of the subtracted rows to the times of its events."""

@@ -21,7 +21,7 @@ from tallymark_store.fold.account_totals import DayRow, day_rows
 from tallymark_store.ledger.versions import Usage, UsageSlot, Versions
 
 _AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX
-_REACH_NS: Final = 62 * DAY_NS  # the days of a longer range are left to their events, but for the last ones
+REACH_NS: Final = 62 * DAY_NS  # the days of a longer range are left to their events, but for the last ones
 _RUNS_MAX: Final = 6  # of days that follow each other; the events between two runs take a scan
 _OTHER: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
 
@@ -61,7 +61,7 @@ def whole_days(
     """
     schemas, floors = fold.schemas, fold.state.floors
     kept_ns = floors.item(slot, Floors.DAYS) if slot < len(floors) else 0
-    from_ns = max(period.start_ns + _AHEAD_NS, period.end_ns - _REACH_NS, kept_ns)
+    from_ns = max(period.start_ns + _AHEAD_NS, period.end_ns - REACH_NS, kept_ns)
     first, end = (
         schemas.day_of(slot, from_ns - 1)[1],
         schemas.day_of(slot, min(period.end_ns, TIME_END_NS - 1))[0],

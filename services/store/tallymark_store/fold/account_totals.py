@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
+import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -11,13 +13,14 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Merged
 from tallymark_core.library import core
-from tallymark_protocol.messages import GroupValue, Stats
+from tallymark_protocol.messages import GroupValue, Row, Stats
 from tallymark_protocol.periods.timelines import Changes
 from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cell_stats import aggregation, moment_of, stats_of
+from tallymark_store.fold.cell_stats import aggregation, moment_of, stats_of, stats_of_merged
 from tallymark_store.fold.cells import fired_thresholds
 from tallymark_store.fold.day_cells import NO_SELECTION
 from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.level_cells import LEVEL_START
 
 Ints = npt.NDArray[np.int64]
 
@@ -47,6 +50,7 @@ class DayRows(NamedTuple):
 _TotalWords: Final = ctypes.c_int64 * (2 + Cell.LINKS + 1 - Cell.COUNT)
 
 _CellWords: Final = ctypes.c_int64 * (Cell.LINKS + 1 - Cell.COUNT)
+_CELL: Final = struct.Struct(f"{Cell.LINKS + 1 - Cell.COUNT}q")  # reads those words faster than ctypes does
 
 
 def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Stats | None, int, int]:
@@ -76,8 +80,17 @@ def period_cell_stats(fold: Fold, account: int, slot: int, start: int) -> Stats 
         raise fold.state.spilled.damaged(-1)
     if not status:
         return None
-    *words, links = found[:]
+    *words, links = _CELL.unpack(found)
     return stats_of(aggregation(fold.schemas, slot), words, links and fired_thresholds(links))
+
+
+def level_of(fold: Fold, account: int, slot: int) -> tuple[int, int]:
+    """Return the sum in an account's level cell, and a time after which the cell has no change; -1 where there is no cell."""
+    found = _CellWords()
+    if core.period_cell(fold.state.arrays.native.address, slot, account, LEVEL_START, found) <= 0:
+        return 0, -1
+    _, lo, hi, _, _, _, last_ns, _, _ = _CELL.unpack(found)
+    return hi << 64 | lo & _WORD, last_ns
 
 
 class RunningAmount(NamedTuple):
@@ -128,19 +141,30 @@ def day_rows(
     """
     counted = aggregation(fold.schemas, slot)
     assert not counted.counts_distinct, "sets have no day cells"
-    found = DayRows([], [])
-    for combo, day, *words in merged_days(
-        fold, account, slot, (day_start_from, day_start_to), selection, group_by or [], per_day=per_day
-    ).tolist():
-        if combo < 0:
-            found.overflowed.append(day)
-        else:
-            group = fold.dimensions.group(combo, group_by) if group_by else []
-            found.rows.append(DayRow(group, stats_of(counted, words), day))
-    return found
+    starts, dimensions = (day_start_from, day_start_to), group_by or []
+    merged = _merged_days(fold, account, slot, starts, selection, dimensions, per_day=per_day)
+    has_overflowed = merged[:, Merged.COMBINATION] < 0
+    overflowed, merged = merged[has_overflowed, Merged.DAY].tolist(), merged[~has_overflowed]
+    groups = fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions)
+    return DayRows(
+        list(map(DayRow, groups, stats_of_merged(counted, merged), merged[:, Merged.DAY].tolist())),
+        overflowed,
+    )
 
 
-def merged_days(
+def group_rows(
+    fold: Fold, account: int, slot: int, starts: tuple[int, int], group_by: list[int]
+) -> list[Row] | None:
+    """Return `day_rows` as the rows of an answer, in no order; None if a day has overflowed. Raises DamagedError."""
+    merged = _merged_days(fold, account, slot, starts, None, group_by, per_day=False)
+    combos = merged[:, Merged.COMBINATION]
+    if -1 in combos.tolist():
+        return None
+    stats = stats_of_merged(aggregation(fold.schemas, slot), merged)
+    return list(map(Row, stats, itertools.repeat(0), fold.dimensions.groups(combos, group_by)))
+
+
+def _merged_days(
     fold: Fold,
     account: int,
     slot: int,
@@ -148,7 +172,7 @@ def merged_days(
     selection: Ints | None,
     group_by: Sequence[int],
     *,
-    per_day: bool = False,
+    per_day: bool,
 ) -> Ints:
     """Return what `day_rows` is made of, as rows of `layouts.Merged`. Raises DamagedError."""
     wanted, dimensions = NO_SELECTION if selection is None else selection, np.array(group_by, np.int64)

@@ -63,7 +63,10 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
         if free or any(line.shares for line in usage):
             own = texts.setdefault(bill.account_id, [])
             places = {text: str(place) for place, text in enumerate(own)}
-            usage = [_stored_line(line, free.get(line.uid), places) for line in usage]
+            usage = [
+                _stored_line(line, free.get(line.uid), places) if line.groups or line.shares else line
+                for line in usage
+            ]
             own[:] = places
         if any(line.shares for line in features):
             features = [_without_names(line) for line in features]
@@ -98,16 +101,20 @@ def _without_names(line: Any) -> Any:
 
 def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
     """Return rows with a `group`, in which the values of free dimensions have other texts."""
-    return [
-        msgspec.structs.replace(
-            row,
-            group=[
-                GroupValue(0, replace(value.value)) if is_free and not value.kind else value
-                for value, is_free in zip(row.group, free, strict=True)
-            ],
-        )
-        for row in rows
-    ]
+    places, known, found = (
+        [place for place, is_free in enumerate(free) if is_free],
+        dict[str, GroupValue](),
+        [],
+    )
+    for row in rows:
+        group = row.group.copy()
+        for place in places:
+            if not (value := group[place]).kind:
+                if (other := known.get(value.value)) is None:
+                    other = known[value.value] = GroupValue(0, replace(value.value))
+                group[place] = other
+        found.append(msgspec.structs.replace(row, group=group))
+    return found
 
 
 def _packed(texts: Texts) -> bytes:

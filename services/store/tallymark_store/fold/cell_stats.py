@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+import struct
+
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Cell
+from tallymark_core.layouts import Cell, Merged, Metric
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
 from tallymark_protocol.messages import Stats
@@ -16,6 +19,7 @@ from tallymark_store.fold.schemas import SchemaTable
 Ints = npt.NDArray[np.int64]
 
 _WORD = 2**64 - 1
+_MERGED = struct.Struct("<16xq16s5q")  # a row of `Merged` as the first fields of `Stats`
 _AGGREGATIONS = {int(agg): aggregation_of(agg) for agg in AggType}
 
 
@@ -27,7 +31,7 @@ class ChangeStats(Stats, frozen=True, gc=False):
 
 def aggregation(schemas: SchemaTable, slot: int) -> Aggregation:
     """Return the aggregation of a metric."""
-    return _AGGREGATIONS[schemas.agg_types.item(slot)]
+    return _AGGREGATIONS[schemas.arrays.slots.item(slot, Metric.AGGREGATION)]
 
 
 def cell_stats(schemas: SchemaTable, slot: int, cell: Ints) -> Stats:
@@ -51,6 +55,13 @@ def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> St
     if not counted.has_values:
         return Stats(count=count, last_event_at=time, last_offset=offset, alert_flags=alert_flags)
     return Stats(count, int128.join_words(lo, hi), low, high, last, time, offset, alert_flags=alert_flags)
+
+
+def stats_of_merged(counted: Aggregation, merged: Ints) -> list[Stats]:
+    """Return `stats_of` for each row of `layouts.Merged`. All rows have events."""
+    if counted.is_over_time or not counted.has_values:
+        return [stats_of(counted, words) for words in merged[:, Merged.COUNT :].tolist()]
+    return list(itertools.starmap(Stats, _MERGED.iter_unpack(merged.data.cast("B")))) if len(merged) else []
 
 
 def moment_of(lo: int, mid: int, hi: int) -> int:

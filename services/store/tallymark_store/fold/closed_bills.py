@@ -126,7 +126,8 @@ class ClosedBills(msgspec.Struct):
 
     def is_closed(self, account: int, bill: BillPeriod) -> bool:
         """Return whether a bill is closed."""
-        return bool(self.empty_since(account, bill)) or self.is_listed(account, bill.month, bill.end_ns)
+        is_covered = bill.month in self.closings and bool(self.empty_since(account, bill))
+        return is_covered or self.is_listed(account, bill.month, bill.end_ns)
 
     def is_listed(self, account: int, month: int, end_ns: int) -> bool:
         """Return whether a span or an entry has a bill. Other bills are closed only if a closing covers them."""

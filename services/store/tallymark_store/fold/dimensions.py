@@ -13,6 +13,7 @@ memory.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -239,6 +240,15 @@ class Dimensions:
         """Return the values of a combination in the given dimensions."""
         codes = self._combos.array[combo].tolist()
         return [self.group_value(codes[C_CODES + d]) for d in dimensions]
+
+    def groups(self, combos: Ints, dimensions: list[int]) -> Iterator[list[GroupValue]]:
+        """Yield `group` for some combinations."""
+        if not dimensions:
+            return ([] for _ in combos)
+        codes = self._combos.array.take(combos, axis=0).T.tolist()
+        columns = [codes[C_CODES + dimension] for dimension in dimensions]
+        values = {code: self.group_value(code) for code in set().union(*columns)}
+        return map(list, zip(*[map(values.__getitem__, column) for column in columns], strict=True))
 
     # ------------------------------------------------------------ snapshots
 

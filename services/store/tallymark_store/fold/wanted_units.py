@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -84,9 +84,12 @@ class UnitLister:
 
 
 def units_between(
-    spilled: SpilledFiles, slots: Iterable[int], account: int, starts: Iterable[tuple[int, int, int]]
+    spilled: SpilledFiles,
+    slots: Iterable[int],
+    accounts: Sequence[int],
+    starts: Iterable[tuple[int, int, int]],
 ) -> WantedUnits:
-    """Return an account's units of some metrics. `starts` has ranges: 1 for periods or 0 for days, the first start, the end."""
+    """Return some accounts' units of some metrics. `starts` has ranges: 1 for periods or 0 for days, the first start, the end."""
     files = [
         (number, is_period, first, end)
         for is_period, first, end in starts
@@ -95,6 +98,7 @@ def units_between(
     rows = [
         (number, 2 * slot + is_period, signed(account), first, end - 1)
         for slot in slots
+        for account in accounts
         for number, is_period, first, end in files
     ]
     return WantedUnits(spilled, np.array(rows, np.int64).reshape(-1, _WORDS))

@@ -42,6 +42,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import (
     day_rows,
+    level_of,
     month_stats,
     period_cell_stats,
     period_stats,
@@ -145,8 +146,7 @@ def _later_pieces(
     """Return ranges that have all changes from an instant on, cut so that the fewest cells have them."""
     schemas, until_ns, months = fold.schemas, levels_until_ns(fold), NO_BILLINGS
     if account is not None:
-        level = period_cell_stats(fold, account, slot, LEVEL_START)
-        until_ns = 0 if level is None or level.last_event_at is None else level.last_event_at + 1
+        until_ns = level_of(fold, account, slot)[1] + 1
         months = fold.billings.months_of(account)
     if until_ns <= start_ns:
         return []

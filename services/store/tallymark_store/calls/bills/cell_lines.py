@@ -5,24 +5,24 @@ A query (`queries.answers`) gives the same line. It plans for any range, and cos
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.messages import GroupValue, Row, Stats
+from tallymark_protocol.messages import Row, Stats
 from tallymark_protocol.periods.account_months import AccountMonths
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, plus
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import day_rows, period_cell_stats
+from tallymark_store.fold.account_totals import group_rows, level_of, period_cell_stats
 from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.cell_stats import ChangeStats
-from tallymark_store.fold.level_cells import LEVEL_START, has_levels
+from tallymark_store.fold.level_cells import has_levels, levels_until_ns
 from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.held_amounts import has_usage, stats_of_total
-from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 Slots = Sequence[tuple[int, bool]]  # of a metric and then of its parts, each with whether it is subtracted
 
@@ -35,50 +35,59 @@ class LineCells(NamedTuple):
     start: int | None  # of the period cells that have the total; None: there are none
     has_days: bool  # whether whole days make up the line
     amounts: AmountCells | None = None  # of a metric over time
+    # The ranges of cells that files may have: 1 for periods or 0 for days, the first start, and the end.
+    filed: tuple[tuple[int, int, int], ...] = ()
 
-    def has(self, keys: Sequence[str]) -> bool:
+    def has(self, keys: Sequence[object]) -> bool:
         """Return whether the cells have the line with groups by some keys, unless an account is a special case."""
         return self.has_days or (self.start is not None and not keys)
 
-    def total(self, fold: Fold, account: int) -> Stats | None:
-        """Return an account's total from period cells; None where it takes a query. Raises DamagedError."""
-        if self.start is None:
-            return None
-        if self.amounts is not None:
-            return self.amounts.total(fold, account, self.slots, self.start)
-        if len(self.slots) == 1:
-            return period_cell_stats(fold, account, self.slots[0][0], self.start) or Stats()
-        total = CountedTotals(fold.rules)
-        for slot, subtracts in self.slots:
-            if (stats := period_cell_stats(fold, account, slot, self.start)) is not None and stats.count:
-                total.take(stats, subtracts=subtracts)
-        return total.stats()
+    def read(self, fold: Fold, account: int, dimensions: list[int]) -> tuple[Stats | None, list[Row]] | None:
+        """Return an account's total, if one cell has it, and the rows of its groups or of the total; None where that takes a query.
 
-    def groups(self, fold: Fold, account: int, dimensions: list[int]) -> list[Row] | None:
-        """Return an account's rows from day cells, in the order of an answer; None where that takes a query. Raises DamagedError."""
-        if not self.has_days:
-            return None
-        found: list[tuple[GroupKey, list[GroupValue], Stats, bool]] = []
-        has_parts = False
-        for slot, subtracts in self.slots:
-            is_part = slot != self.slots[0][0]
-            if is_part and self.start is not None and not period_cell_stats(fold, account, slot, self.start):
-                continue
-            days = day_rows(fold, account, slot, self.period.start_ns, self.period.end_ns, None, dimensions)
-            if days.overflowed:
-                return None
-            found += [
-                (tuple([(one.kind, one.value) for one in group]), group, stats, subtracts)
-                for group, stats, _ in days.rows
+        The rows are in the order of an answer, and may have no usage. Raises DamagedError.
+        """
+        slots, start, stats = self.slots, self.start, None
+        if self.amounts is not None and start is not None:
+            stats = self.amounts.total(fold, account, slots, start)
+            return None if stats is None or (dimensions and stats.has_usage) else (stats, [])
+        if start is not None:
+            cells = [
+                (slot, subtracts, one)
+                for slot, subtracts in slots
+                if (one := period_cell_stats(fold, account, slot, start)) is not None and one.count
             ]
-            has_parts |= is_part
-        found.sort(key=itemgetter(0))
-        if not has_parts:
-            return [Row(stats, 0, group) for _, group, stats, _ in found]
-        totals: dict[GroupKey, tuple[list[GroupValue], CountedTotals]] = {}
-        for key, group, stats, subtracts in found:
-            totals.setdefault(key, (group, CountedTotals(fold.rules)))[1].take(stats, subtracts=subtracts)
-        return [Row(total.stats(), 0, group) for group, total in totals.values()]
+            if len(cells) == 1 and not cells[0][1]:
+                stats = cells[0][2]
+            elif not dimensions or not cells:
+                return _sum_of(fold, [cell[1:] for cell in cells]), []
+            if not dimensions:
+                return stats, []
+            slots = [cell[:2] for cell in cells]
+        rows = self._groups(fold, account, slots, dimensions) if self.has_days else None
+        return None if rows is None else (stats, rows)
+
+    def _groups(self, fold: Fold, account: int, slots: Slots, dimensions: list[int]) -> list[Row] | None:
+        starts, found = (self.period.start_ns, self.period.end_ns), list[tuple[bool, Row]]()
+        for slot, subtracts in slots:
+            if (rows := group_rows(fold, account, slot, starts, dimensions)) is None:
+                return None
+            if len(slots) == 1 and not subtracts:
+                return sorted(rows, key=attrgetter("group"))
+            found += [(subtracts, row) for row in rows]
+        found.sort(key=lambda one: one[1].group)
+        return [
+            Row(_sum_of(fold, [(subtracts, row.stats) for subtracts, row in own]), 0, group)
+            for group, own in itertools.groupby(found, lambda one: one[1].group)
+        ]
+
+
+def _sum_of(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
+    """Return the sum of some statistics, each after whether it is subtracted."""
+    total = CountedTotals(fold.rules)
+    for subtracts, stats in parts:
+        total.take(stats, subtracts=subtracts)
+    return total.stats()
 
 
 def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now_ns: int) -> LineCells | None:
@@ -110,14 +119,26 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         is_whole = amounts.is_one_piece and (
             schema.ends_with_period or all(has_levels(fold, own) for own, _ in slots)
         )
-        return LineCells(slots, period, start, False, amounts) if is_whole else None
+        later = start + max(levels_until_ns(fold) - start_ns, 1)
+        return (
+            LineCells(slots, period, start, False, amounts, _filed(fold, [(1, start, later)]))
+            if is_whole
+            else None
+        )
     has_days = (
         not schema.aggregation.counts_distinct
         and end_ns < TIME_END_NS
         and not schemas.has_moved(slot)
         and all(schemas.day_of(own, one)[0] == one for own, _ in slots for one in (start_ns, end_ns))
     )
-    return LineCells(slots, period, start, has_days)
+    ranges = [] if start is None else [(1, start, start + 1)]
+    if has_days and (schema.filters or start is None):
+        ranges.append((0, start_ns, end_ns))
+    return LineCells(slots, period, start, has_days, filed=_filed(fold, ranges))
+
+
+def _filed(fold: Fold, ranges: Sequence[tuple[int, int, int]]) -> tuple[tuple[int, int, int], ...]:
+    return tuple(one for one in ranges if fold.state.spilled.may_have(*one))
 
 
 class AmountCells:
@@ -143,7 +164,7 @@ class AmountCells:
         )
 
     def total(self, fold: Fold, account: int, slots: Slots, start: int) -> Stats | None:
-        """Return `LineCells.total`."""
+        """Return an account's total; None where it takes a query."""
         total, flags, ends_ns = NO_TOTAL, 0, fold.amounts_end.get(account, TIME_END_NS)
         for slot, subtracts in slots:
             changes, cell = {}, period_cell_stats(fold, account, slot, start)
@@ -168,11 +189,8 @@ class AmountCells:
 
     def _amount_at_end(self, fold: Fold, account: int, slot: int, *, is_own: bool) -> int | None:
         """Return the sum of the changes before the period's end; None where a later month has no whole cell."""
-        level = period_cell_stats(fold, account, slot, LEVEL_START)
-        if level is None or level.last_event_at is None:
-            return 0
-        amount, start_ns = int128.from_bytes(level.sum), self._period.end_ns
-        while start_ns <= level.last_event_at:
+        (amount, last_ns), start_ns = level_of(fold, account, slot), self._period.end_ns
+        while start_ns <= last_ns:
             if not is_own:
                 start, end_ns = fold.schemas.period_of(slot, start_ns)
             elif (month := self._months.cell_month(start_ns)) and self._months.has_whole_cell(

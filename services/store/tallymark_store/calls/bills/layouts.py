@@ -26,6 +26,7 @@ from tallymark_protocol.periods.bill_periods import (
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, PeriodKind
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_protocol.totals.bill_lines import keys_for
 from tallymark_store.calls.bills.cell_lines import LineCells, line_cells
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -87,6 +88,16 @@ class Layout:
     def usage(self) -> list[Slot]:
         """The lines of metrics."""
         return [slot for slot in self._slots if not slot.subject.source.is_feature]
+
+    @cached_property
+    def with_edges(self) -> list[Slot]:
+        """The lines of metrics that may need raw events."""
+        return [slot for slot in self.usage if slot.has_edges]
+
+    @cached_property
+    def filed(self) -> list[LineCells]:
+        """The cells of those lines that may need files."""
+        return [slot.cells for slot in self.usage if slot.cells is not None and slot.cells.filed]
 
     @cached_property
     def features(self) -> list[Slot]:
@@ -212,6 +223,7 @@ class Layouts:
         self._now_ns, self._sealing_ns = now_ns, sealing_ns
         self._ended_ns = min(read.ended_ns or now_ns, now_ns)
         self._has_usage = read.view is not View.SHARE
+        self._group_by = None if read.view else read.asked.group_by
         self._spec = read.asked.period
         self._line: Subject | None = None  # whose own periods the read means
         if read.asked.by_line and len(self._wanted) == 1:
@@ -239,8 +251,10 @@ class Layouts:
             return self.common
         floor_ns = self._floor_ns
         key = tuple(
-            (max(one.from_ns, floor_ns), one.day, one.clock_ns, id(one.zone), max(one.set_ns, floor_ns))
-            for one in months.billings
+            [
+                (max(one.from_ns, floor_ns), one.day, one.clock_ns, id(one.zone), max(one.set_ns, floor_ns))
+                for one in months.billings
+            ]
         )
         found = self._known.get(key)
         if found is None:
@@ -320,6 +334,8 @@ class Layouts:
         cells, has_edges = None, self._has_edges(months, subject, period)
         if subject.number >= 0:
             cells = line_cells(self._fold, subject.number, months, period, self._now_ns)
+        if cells is not None and cells.has(keys_for(subject.source, self._group_by)):
+            has_edges = False
         return Slot(subject, period.start_ns, period.end_ns, is_sealed, cells, has_edges)
 
     def _has_edges(self, months: AccountMonths, subject: Subject, period: Period) -> bool:

@@ -91,6 +91,7 @@ class BillsPage:
         self._stored = StoredBillReader(partition, reads.offload, read.view, layouts.ends)
         self._stored_sources = self._stored.sources
         self._accounts: list[int] = []
+        self._months: dict[int, tuple[AccountMonths, list[Layout]]] = {}  # by account, from `_usage_slots`
         self._rows = 0
         self._turns = Turns()
         ledger = partition.judged.ledger
@@ -180,8 +181,7 @@ class BillsPage:
         self, account: int, bills: list[BillInfo], adjustments: list[AdjustmentLine]
     ) -> None:
         fold, read = self._fold, self._read
-        months = fold.billings.months_of(account) if fold.billings.count else NO_BILLINGS
-        layouts = self._layouts.of(months)
+        months, layouts = self._months.pop(account, None) or self._months_of(account)
         await self._stored.load(account, [layout.bill for layout in layouts])
         own = self._adjustments_of(account, months, layouts)
         is_kept = bool(own) or read.accounts is not None
@@ -249,15 +249,22 @@ class BillsPage:
             bill, plans=shown, present=present, keeps_plans=bill.keeps_plans or view is View.CLOSING
         )
 
+    def _months_of(self, account: int) -> tuple[AccountMonths, list[Layout]]:
+        months = self._fold.billings.months_of(account) if self._fold.billings.count else NO_BILLINGS
+        return months, self._layouts.of(months)
+
     def _usage_slots(self, account: int) -> list[Slot]:
-        """Return the usage lines that `_bill` will read for an account."""
+        """Return the usage lines with edges that `_bill` will read for an account."""
         view, found = self._read.view, list[Slot]()
-        for layout in self._layouts.of(self._fold.billings.months_of(account)):
+        _, layouts = self._months[account] = self._months_of(account)
+        for layout in layouts:
+            if not layout.with_edges:
+                continue
             is_closed = (
                 layout.bill.is_own and view is not View.SHARE and self._closed.is_closed(account, layout.bill)
             )
             if is_closed == (view is View.REVIEW) and (layout.has_ended or view is not View.CLOSING):
-                found += layout.usage
+                found += layout.with_edges
         return found
 
     def _all_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
@@ -320,6 +327,8 @@ class BillsPage:
         usage: list[UsageLine] = []
         corrected = self._corrected_lines(account, layout) if view is View.REVIEW else set()
         if view is not View.REVIEW or closed is not None or is_joined or corrected:
+            if layout.filed:
+                await self._usage.load(layout.filed, self._accounts, account)
             for line in self._usage.at_once(layout.usage, account):
                 if not isinstance(line, Slot):
                     usage.append(line)

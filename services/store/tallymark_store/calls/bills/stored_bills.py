@@ -74,6 +74,8 @@ class StoredBillReader:
         """Load the records of some bills of an account. Those of the read's further accounts may come with them."""
         is_alone = len(self.accounts) <= _FEW_ACCOUNTS
         closed = [] if self._view is View.SHARE else self._closed_among(account, bills)
+        if not closed and self._view < View.REVIEW:
+            return
         wanted = {(kind, month) for month in self._adjusted_months(closed) for kind in ADJUSTMENT_KINDS}
         for bill in closed:
             wanted |= {(RecordKind.BILL, bill.month), (RecordKind.BILL_TEXTS, bill.month)}
@@ -116,8 +118,11 @@ class StoredBillReader:
 
         A review also gets all those of the lines in the read's period.
         """
-        found = []
-        for line in self._adjustments.of(account, self._adjusted_months(self._closed_among(account, bills))):
+        found: list[AdjustmentLine] = []
+        closed = self._closed_among(account, bills)
+        if not closed and self._view < View.REVIEW and account not in self._adjustments.by_account:
+            return found
+        for line in self._adjustments.of(account, self._adjusted_months(closed)):
             start_ns, end_ns = line.change.start_ns, line.change.end_ns
             # A month of a zone that is ahead ends before the calendar month of its bill does.
             is_month = end_ns - start_ns > 2 * DAY_NS and months.billing_at(end_ns) is None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -14,15 +15,18 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsRead, Row, StoreTotals, TotalsResult, UsageLine, View
 from tallymark_protocol.totals.bill_lines import GROUPS_MAX, has_usage, keys_for, total_of_groups
+from tallymark_store.calls.bills.cell_lines import LineCells
 from tallymark_store.calls.bills.layouts import Slot, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import NEVER
+from tallymark_store.fold.wanted_units import units_between
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # after which a page takes no further account
 _ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
+_LOADED_MAX: Final = 128  # accounts whose spilled cells are loaded together
 _PREPARE_S: Final = 1.0  # after which no further account is prepared
 
 
@@ -41,6 +45,12 @@ class UsageLines:
         self._metrics = [one.number for one in subjects if one.number >= 0 and not one.source.is_feature]
         group_by = None if read.view else read.asked.group_by
         self._keys_of = {one.source.uid: keys_for(one.source, group_by) for one in subjects}
+        self._dimensions = {
+            one.source.uid: [one.source.keys.index(key) for key in self._keys_of[one.source.uid]]
+            for one in subjects
+        }
+        # By `LineCells.filed` of a bill: the last account that was loaded, and how many to load next.
+        self._loaded: dict[object, tuple[int, int]] = {}
         self._active: dict[tuple[int, int], list[int]] = {}  # by range; one more than the page may have
         # By the id of a slot that was listed: the lines of accounts; None for an account that has to be read by itself.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
@@ -120,7 +130,7 @@ class UsageLines:
         reads, shared = self._reads.of(partition).sharing()
         count, size, until_s = 0, 0, loop.time() + _PREPARE_S
         for count, account in enumerate(accounts, 1):
-            for slot in self.at_once([one for one in slots_of(account) if one.has_edges], account):
+            for slot in self.at_once(slots_of(account), account):
                 if isinstance(slot, Slot):
                     size += self._plan(reads, slot, account)
             if not count % _ACCOUNTS_A_TURN:
@@ -166,17 +176,39 @@ class UsageLines:
         """Return a line of `at_once`; None where it has no usage."""
         if slot.cells is None:
             return slot
-        source = slot.subject.source
-        keys, stats = self._keys_of[source.uid], slot.cells.total(self._fold, account)
-        if stats is not None:
-            if not stats.has_usage and not any(stats.sum):
-                return None
-            if not keys:
-                return UsageLine(source.uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed)
-        rows = slot.cells.groups(self._fold, account, [source.keys.index(key) for key in keys])
-        if rows is None or len(rows) > limits.QUERY_ROWS_MAX:
+        uid = slot.subject.source.uid
+        found = slot.cells.read(self._fold, account, self._dimensions[uid])
+        if found is None or len(found[1]) > limits.QUERY_ROWS_MAX:
             return slot
-        return line if rows and has_usage(line := self._line(slot, rows, keys)) else None
+        stats, rows = found
+        if not rows:
+            is_used = stats is not None and (stats.count or stats.held or any(stats.sum))
+            return (
+                UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed)
+                if stats and is_used
+                else None
+            )
+        if stats is None or stats.alert_flags or len(rows) > GROUPS_MAX:
+            return line if has_usage(line := self._line(slot, rows, self._keys(slot))) else None
+        return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, rows)
+
+    async def load(self, slots: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
+        """Have a thread read the blocks of files that an account's lines need, unless they are in memory.
+
+        Those of further `accounts`, which ascend, may come with them: the more, the more often the same cells were asked for.
+        """
+        starts = tuple(sorted({one for cells in slots for one in cells.filed}))
+        last, count = self._loaded.get(starts, (-1, 1))
+        if account > last:
+            first = bisect_left(accounts, account)
+            some, numbers = (
+                accounts[first : first + count],
+                {slot for cells in slots for slot, _ in cells.slots},
+            )
+            self._loaded[starts] = some[-1], min(2 * count, _LOADED_MAX)
+            units = units_between(self._fold.state.spilled, numbers, some, starts)
+            if not units.are_loaded():
+                await self._reads.offload(units.load)
 
     async def queried(self, slot: Slot, account: int) -> UsageLine:
         """Return a line, which may be empty. It has no groups where these need raw events that are gone."""
