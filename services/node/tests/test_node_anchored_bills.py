@@ -320,3 +320,31 @@ async def test_automatic_closing_catches_up_unless_it_was_turned_off(
         await client.advance_clock()
         states = {month: (await client.bill("acme", f"2027-{month:02}")).state for month in range(3, 9)}
     assert states == {month: "closed" if month >= first_closed else "ended" for month in range(3, 9)}
+
+
+@pytest.mark.ci
+async def test_a_closing_reads_its_lines_from_cells_and_has_the_totals_of_queries(tmp_path, monkeypatch):
+    async with site(tmp_path) as (_, client):
+        await define(client)
+        await client.metrics.create(metric("disk", AggType.TIME_SUM, time_unit="calendar_month"))
+        await client.subscribe("acme", "pro", when=at(3, 1))
+        accounts = ("acme", "globex")  # with a billing day, and without
+        for month in (3, 4, 5, 6):
+            await client.advance_clock(to=at(month, 10))
+            for account in accounts:
+                await client.set_level(account, "disk", 10 * month, timestamp=at(month, 10))
+                await client.ingest(calls(month, account=account))
+                await client.ingest([calls(7, None, "large", account, id=f"{month} {one}") for one in "ab"])
+                await client.void(account, "calls", id=f"{month} a")
+        with monkeypatch.context() as patch:
+            patch.setattr(AccountTotals, "plan_slot", None)
+            assert (await client.close_bills("2027-04")).closed == 2
+        for account in accounts:
+            lines = {
+                line.metric_code: line
+                for line in (await client.bill(account, "2027-04", group_by="model")).usage
+            }
+            assert groups(lines["calls"]) == {"small": 4, "large": 7}
+            assert (
+                lines["disk"].total == (await client.query(account, "disk", (at(4, 1), at(5, 1)))).total == 37
+            )

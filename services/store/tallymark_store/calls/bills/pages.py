@@ -181,7 +181,7 @@ class BillsPage:
         self, account: int, bills: list[BillInfo], adjustments: list[AdjustmentLine]
     ) -> None:
         fold, read = self._fold, self._read
-        months, layouts = self._months.pop(account, None) or self._months_of(account)
+        months, layouts = self._months[account] if account in self._months else self._months_of(account)
         await self._stored.load(account, [layout.bill for layout in layouts])
         own = self._adjustments_of(account, months, layouts)
         is_kept = bool(own) or read.accounts is not None

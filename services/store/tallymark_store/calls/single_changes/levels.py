@@ -42,7 +42,9 @@ from tallymark_store.calls.single_changes.stored_events import StoredEvents
 from tallymark_store.corrections.selection import id_text
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.account_totals import running_amount
+from tallymark_store.fold import Fold
+from tallymark_store.fold.account_totals import group_rows, period_cell_stats, running_amount
+from tallymark_store.fold.level_cells import LEVEL_START, has_levels
 from tallymark_store.fold.level_marks import LEVEL, LevelsWatch
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition.partition import Partition
@@ -227,11 +229,17 @@ class Levels:
             assert isinstance(found, TotalsResult), "the call asks for totals"
             return next((row.stats for row in found.rows if row.group == [*group.values()]), Stats())
 
-        count = (await stats_in(life.start_ns, life.end_ns)).count
+        await self._store.wait_applied(partition)
+        count = _count_in_level_cells(partition.fold, call, group)
+        from_ns = life.start_ns
+        if count is None:
+            count = (await stats_in(life.start_ns, life.end_ns)).count
+        else:  # the amount is the same in any range, and a short one needs no earlier month
+            from_ns = TIME_END_NS
         # A total's amount leaves out the changes that are timed ahead of the store's clock. Those up to the level are added.
         passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), life.start_ns)
         amount = (
-            held_of((await stats_in(life.start_ns, passed_ns)).held).amount
+            held_of((await stats_in(min(from_ns, passed_ns - 1), passed_ns)).held).amount
             if life.start_ns < passed_ns
             else 0
         )
@@ -253,6 +261,23 @@ class Levels:
             and event.properties == {**call.properties, LEVEL: event.properties.get(LEVEL)}
         ]
         return min(times, default=None)
+
+
+def _count_in_level_cells(fold: Fold, call: LevelSet, group: dict[str, GroupValue]) -> int | None:
+    """Return the number of all changes of an amount; None where level cells don't have it."""
+    slot, count = fold.schemas.slot_of(call.metric_code), 0
+    if slot < 0 or not has_levels(fold, slot):
+        return None
+    parts = [(own, -1 if part.subtracts else 1) for own, part in fold.schemas.parts_of(slot) if part.spans]
+    for own, sign in [(slot, 1), *parts]:
+        if not group:
+            count += sign * (period_cell_stats(fold, call.account_id, own, LEVEL_START) or Stats()).count
+            continue
+        rows = group_rows(fold, call.account_id, own, (LEVEL_START, LEVEL_START), list(range(len(group))))
+        if rows is None:
+            return None
+        count += sign * sum(row.stats.count for row in rows if row.group == [*group.values()])
+    return count
 
 
 @functools.lru_cache(4_096)
