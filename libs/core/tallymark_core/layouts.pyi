@@ -707,6 +707,7 @@ class LedgerCounters:
     HAS_STALE: int
     HAS_TERMS: int
     NEEDS_TRANCHES: int
+    ANNEXES: int
     WORDS: int
 
 class ChangeHints:

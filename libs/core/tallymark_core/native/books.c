@@ -14,7 +14,7 @@ void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
 }
 
 int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time) {
-    int64_t row = (int64_t)ledger->annexes[first].book.month - 1;
+    int64_t row = (int64_t)annex_of(ledger, first)->book.month - 1;
     while (row >= 0 && (time < ledger->months[row].period.start || time >= ledger->months[row].period.end))
         row = (int64_t)ledger->months[row].next - 1;
     return row;
@@ -22,7 +22,7 @@ int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time) {
 
 int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end) {
     const tm_grant *head = &ledger->grants[first];
-    uint32_t *link = &ledger->annexes[first].book.month;
+    uint32_t *link = &annex_of(ledger, first)->book.month;
     int64_t row = ledger->counters->months++, newest = (int64_t)*link - 1;
     if (newest >= 0 &&
         ledger->months[newest].period.start > start) { /* the newest month stays first: most events are in it */
@@ -41,7 +41,7 @@ int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int
 /* Have the link to a row of a chain name another row, plus one. */
 static void relink_month(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
     int64_t first = tm_first_grant(ledger, ledger->months[row].account, ledger->months[row].feature), before = -1;
-    uint32_t *link = &ledger->annexes[first].book.month;
+    uint32_t *link = &annex_of(ledger, first)->book.month;
     for (; *link != row + 1; link = &ledger->months[before].next) before = (int64_t)*link - 1;
     if (before < 0)
         tm_keep_grant(ledger, offset, first);
@@ -147,7 +147,7 @@ static const tm_grant *returned_default(const tm_ledger *ledger, int64_t first, 
             own = grant;
         } else if (takes_place_of_default(grant->every)) {
             if (is_in_force(grant, now)) return NULL;
-            was_replaced |= grant->window_start == ledger->annexes[first].book.period_start;
+            was_replaced |= grant->window_start == annex_of(ledger, first)->book.period_start;
         }
     }
     return was_replaced && own && now < own->window_end && now >= ledger->tranches_ns ? own : NULL;
@@ -156,7 +156,7 @@ static const tm_grant *returned_default(const tm_ledger *ledger, int64_t first, 
 void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms) {
     const tm_feature *feature = &ledger->features[event->feature];
     standing found = standing_of(ledger, first, event->account, event->feature, event->append_ns);
-    tm_book book = ledger->annexes[first].book;
+    tm_book book = annex_of(ledger, first)->book;
     uint32_t percent = percent_of(&found);
     int64_t left = clamped(found.left);
     if (book.marks == 0) {
@@ -188,7 +188,7 @@ void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool 
     /* A new window reaches no mark. But it arms marks, which a later start or expiry may reach. */
     book.due_ns = found.turns == TIME_END ? 0 : min_i64(found.turns, found.resets);
     if (book.due_ns) ledger->counters->due_ns = min_i64(ledger->counters->due_ns, book.due_ns);
-    if (memcmp(&book, &ledger->annexes[first].book, sizeof book) == 0) return;
+    if (memcmp(&book, &annex_of(ledger, first)->book, sizeof book) == 0) return;
     tm_keep_grant(ledger, event->offset, first);
-    ledger->annexes[first].book = book;
+    annex_of(ledger, first)->book = book;
 }

@@ -188,7 +188,7 @@ static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const us
 
 static bool awaits_recount(const tm_ledger *ledger, const use *event) {
     int64_t first = tm_first_grant(ledger, event->account, event->feature);
-    return first >= 0 && ledger->annexes[first].history.is_stale;
+    return first >= 0 && annex_of(ledger, first)->history.is_stale;
 }
 
 static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {

@@ -19,7 +19,7 @@ static inline bool replaces_default(const tm_grant *grant) {
 }
 
 static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
-    int64_t turns = grant->every & EVERY_PLAN ? ledger->annexes[grant - ledger->grants].turns_ns : 0;
+    int64_t turns = grant->every & EVERY_PLAN ? annex_of(ledger, grant - ledger->grants)->turns_ns : 0;
     return turns ? turns : TIME_END;
 }
 
@@ -38,7 +38,7 @@ static inline int64_t amount_of(const tm_ledger *ledger, const tm_grant *grant) 
 
 static inline int64_t overage_max_of(const tm_ledger *ledger, const tm_grant *grant) {
     return is_default(grant) ? ledger->features[grant->feature].overage_max
-                             : ledger->annexes[grant - ledger->grants].overage_max;
+                             : annex_of(ledger, grant - ledger->grants)->overage_max;
 }
 
 static inline wide left_of(int64_t amount, const tm_use *window) {
@@ -153,7 +153,7 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
     tm_grant *own = &ledger->grants[row];
     tm_keep_grant(ledger, event->offset, row);
     if (feature->has_books) {
-        tm_annex *annex = &ledger->annexes[row];
+        tm_annex *annex = annex_of(ledger, row);
         bool is_same_rule = own->terms == 0 || own->terms == feature->rule;
         bool is_next = is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
         annex->past = is_next ? own->present : (tm_use){0};
@@ -220,7 +220,7 @@ static source source_of(const tm_ledger *ledger, int64_t row, int64_t time) {
         int64_t end = min_i64(grant->window_end, grant->expires_ns);
         return (source){row, &grant->present, amount_of(ledger, grant), end, end, grant->starts_ns};
     }
-    tm_annex *annex = &ledger->annexes[row];
+    tm_annex *annex = annex_of(ledger, row);
     int64_t end = grant->window_start;
     if (time >= end - annex->past_ns)
         return (source){row, &annex->past, annex->past_amount, end, end, grant->starts_ns};
@@ -339,7 +339,7 @@ static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) 
 static int64_t last_change(const tm_ledger *ledger, const use *event, chain grants) {
     int64_t now = event->append_ns;
     int64_t found =
-        max_i64(ledger->features[event->feature].changed_ns, ledger->annexes[grants.first].history.changed_ns);
+        max_i64(ledger->features[event->feature].changed_ns, annex_of(ledger, grants.first)->history.changed_ns);
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         if (is_default(grant) ? row != grants.own : now < grant->starts_ns) continue;
@@ -369,7 +369,7 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
     }
     bool is_running = month_row >= 0 && event->time >= since;
-    bool is_stale = ledger->annexes[grants.first].history.is_stale;
+    bool is_stale = annex_of(ledger, grants.first)->history.is_stale;
     if (is_running && !is_stale && !find_tranches(ledger, event, &grants)) return false;
     int64_t row =
         is_running ? running_usage(ledger, event, grants.first, since) : usage_of(ledger, event, grants.first);
@@ -461,7 +461,7 @@ bool tm_find_changes(
 int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now) {
     int64_t first = tm_first_grant(ledger, account, feature);
     if (first < 0) return 0;
-    int64_t found = max_i64(ledger->features[feature].changed_ns, ledger->annexes[first].history.changed_ns);
+    int64_t found = max_i64(ledger->features[feature].changed_ns, annex_of(ledger, first)->history.changed_ns);
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         int64_t instants[] = {grant->starts_ns, grant->expires_ns, grant->window_start, renewal_of(ledger, grant)};

@@ -105,7 +105,7 @@ static bool is_listed(const uint64_t *numbers, int64_t count, uint64_t number) {
 
 /* Whether the rows of a chain's grants lack something. A plan's steps up to now are in `changed_ns`, since its row is renewed. */
 static bool needs_outline(const tm_ledger *ledger, int64_t first) {
-    if (ledger->annexes[first].history.changed_ns) return true;
+    if (annex_of(ledger, first)->history.changed_ns) return true;
     if (is_listed(ledger->outlined_accounts, ledger->outlined_account_count, ledger->grants[first].account))
         return true;
     int64_t yearly = 0; /* a plan's year may go on from an earlier grant */

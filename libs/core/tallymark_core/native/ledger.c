@@ -24,13 +24,19 @@ void tm_keep_grant(const tm_ledger *ledger, int64_t offset, int64_t row) {
     if (IS_KEPT(ledger->changes, ledger->counters->changes, *hint, offset, row)) return;
     *hint = (uint32_t)ledger->counters->changes;
     ledger->changes[ledger->counters->changes++] =
-        (tm_grant_change){offset, row, {ledger->grants[row], ledger->annexes[row]}};
+        (tm_grant_change){offset, row, {ledger->grants[row], *annex_of(ledger, row)}};
+}
+
+void tm_give_annex(const tm_ledger *ledger, int64_t row) {
+    if (!ledger->annex_rows[row]) ledger->annex_rows[row] = (uint32_t)++ledger->counters->annexes;
 }
 
 /* Write a row. An annex that stays as it is isn't written, so that its page needs no memory. */
 static void put_grant(const tm_ledger *ledger, int64_t row, const tm_whole_grant *whole) {
     ledger->grants[row] = whole->grant;
-    if (memcmp(&ledger->annexes[row], &whole->annex, sizeof whole->annex) != 0) ledger->annexes[row] = whole->annex;
+    if (memcmp(annex_of(ledger, row), &whole->annex, sizeof whole->annex) == 0) return;
+    tm_give_annex(ledger, row);
+    *annex_of(ledger, row) = whole->annex;
 }
 
 /* Put a grant into the chain of its account. */
@@ -38,6 +44,7 @@ static void link_grant(const tm_ledger *ledger, int64_t row) {
     tm_grant *grant = &ledger->grants[row];
     int64_t first = tm_first_grant(ledger, grant->account, grant->feature);
     grant->next = 0;
+    if (first < 0 || grant->every != EVERY_ADDED) tm_give_annex(ledger, row);
     if (first < 0) {
         index_row(&ledger->index, chain_hash(ledger, grant->account, grant->feature), row);
         return;

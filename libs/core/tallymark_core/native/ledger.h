@@ -44,12 +44,17 @@ typedef struct {
 #define IS_KEPT(changes, count, hint, record_offset, row_number) \
     ((hint) < (count) && (changes)[hint].row == (row_number) && (changes)[hint].offset == (record_offset))
 
+/* A one-time grant that doesn't begin its chain may share the empty annex, which is never written. */
+static inline tm_annex *annex_of(const tm_ledger *ledger, int64_t row) {
+    return &ledger->annexes[ledger->annex_rows[row]];
+}
+
 static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
     return (int64_t)ledger->grants[row].next - 1;
 }
 
 static inline int64_t first_usage(const tm_ledger *ledger, int64_t first) {
-    return (int64_t)ledger->annexes[first].history.usage - 1;
+    return (int64_t)annex_of(ledger, first)->history.usage - 1;
 }
 
 static inline int64_t next_usage(const tm_ledger *ledger, int64_t row) {

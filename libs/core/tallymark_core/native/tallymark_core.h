@@ -892,7 +892,7 @@ typedef struct {
     uint32_t terms; /* a hash of the first terms; of a default allowance the feature's `rule`; of a trial 1 */
 } tm_grant;
 
-/* What a grant has besides if its feature has books. These rows lie apart, and take no memory while they are 0. */
+/* What a grant has besides if its feature has books. These rows lie apart, and most one-time grants have none. */
 typedef struct {
     int64_t overage_max; /* up to which events are taken beyond the amount; 0: the limit is hard */
     int64_t past_ns;     /* the length of the window before, as far as it is remembered */
@@ -1066,6 +1066,7 @@ typedef struct {
     int64_t has_stale;      /* whether some account may be due for a recount; the leader clears it */
     int64_t has_terms;      /* whether the ledger's fields from `terms` on are up to date */
     int64_t needs_tranches; /* whether the chain `need` lacks the tranches of its grants in force at `need_ns` */
+    int64_t annexes;        /* the last one in use */
 } tm_ledger_counters;
 
 #define CHANGE_HINTS 4096
@@ -1080,7 +1081,8 @@ typedef struct {
 typedef struct {
     tm_grant *grants;
     int64_t grants_room;
-    tm_annex *annexes; /* by the row of the grant */
+    tm_annex *annexes;    /* one more than `grants_room`; the first one stays empty */
+    uint32_t *annex_rows; /* by the row of a grant; a row that is taken back keeps its annex for the next grant */
     tm_index index;
     tm_grant_change *changes;
     int64_t changes_room;
@@ -1298,6 +1300,8 @@ TM_LONG int64_t tm_make_stale(
 TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
 /* Add a free usage row to the chain that a grant begins, and return the row. There is room for it, and for two changes of each kind. */
 TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
+/* Give a grant an annex of its own, unless it has one. */
+TM_QUICK void tm_give_annex(const tm_ledger *ledger, int64_t row);
 /* Remove a usage row from its chain. The table's last row takes its place. There is room for four changes of each kind. */
 TM_QUICK void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Do the same for a month. */

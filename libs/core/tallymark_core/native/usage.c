@@ -10,7 +10,7 @@ void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
 
 int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     const tm_grant *head = &ledger->grants[first];
-    tm_history *history = &ledger->annexes[first].history;
+    tm_history *history = &annex_of(ledger, first)->history;
     int64_t row = ledger->counters->usages++;
     tm_keep_grant(ledger, offset, first);
     ledger->usages[row] =
@@ -23,7 +23,7 @@ int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
 /* Have the link to a row of a chain name another row, plus one. */
 static void relink_usage(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
     int64_t first = tm_first_grant(ledger, ledger->usages[row].account, ledger->usages[row].feature), before = -1;
-    uint32_t *link = &ledger->annexes[first].history.usage;
+    uint32_t *link = &annex_of(ledger, first)->history.usage;
     for (; *link != row + 1; link = &ledger->usages[before].next) before = (int64_t)*link - 1;
     if (before < 0)
         tm_keep_grant(ledger, offset, first);
@@ -168,9 +168,9 @@ bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time) {
 }
 
 void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first) {
-    if (ledger->annexes[first].history.is_stale) return;
+    if (annex_of(ledger, first)->history.is_stale) return;
     tm_keep_grant(ledger, offset, first);
-    ledger->annexes[first].history.is_stale = 1;
+    annex_of(ledger, first)->history.is_stale = 1;
     ledger->counters->has_stale = 1;
 }
 
@@ -178,7 +178,7 @@ bool tm_meets_stale(const uint8_t *data, const tm_columns *columns, const int64_
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t feature = features[metric_of(data, columns, i)];
         int64_t first = feature < 0 ? -1 : tm_first_grant(ledger, account_of(data, columns, i), feature);
-        if (first >= 0 && ledger->annexes[first].history.is_stale) return true;
+        if (first >= 0 && annex_of(ledger, first)->history.is_stale) return true;
     }
     return false;
 }

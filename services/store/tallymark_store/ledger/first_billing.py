@@ -32,7 +32,7 @@ def move_to_billing(
 
 
 def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
-    row = int(tables.annexes[first]["month"]) - 1
+    row = int(tables.annex(first)["month"]) - 1
     while row >= 0:
         if tables.months[row]["end_ns"] > from_ns:
             month = tables.keep_month(offset, row)

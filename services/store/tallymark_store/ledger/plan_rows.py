@@ -54,7 +54,7 @@ class PlanRows:
         if state.carried != self._notes.carried(self._account, self._place, key):
             self._notes.add(Rollover(self._offset, self._account, self._place, key, state.carried))
         first = core.first_grant(self._tables.native, self._account, self._place)
-        if state.changed_ns > self._tables.annexes[first]["changed_ns"]:
+        if state.changed_ns > self._tables.annex(first)["changed_ns"]:
             self._tables.keep_grant(self._offset, first)["changed_ns"] = state.changed_ns
 
     def follow(

@@ -17,7 +17,8 @@ REVIEWED_MAX: Final = 4_096  # accounts in one record
 
 def due_review(ledger: Ledger, now_ns: int) -> Review | None:
     """Return the next record for accounts whose time has come, or whose feature has other marks now; None where none is due."""
-    counters, grants, books = ledger.tables.counters, ledger.tables.grants, ledger.tables.annexes
+    tables = ledger.tables
+    counters, grants = tables.counters, tables.grants
     if not ledger.is_unreviewed and now_ns < counters[LedgerCounters.DUE_NS]:
         return None
     by_feature = np.array([marks_of(record) for record in ledger.features], np.uint32)
@@ -25,12 +26,13 @@ def due_review(ledger: Ledger, now_ns: int) -> Review | None:
         ledger.is_unreviewed = False
         return None
     marks = by_feature[grants["feature"]]
-    due_ns = np.where((marks != 0) & (books["due_ns"] != 0), books["due_ns"], TIME_END_NS)
+    due_ns = tables.annex_field("due_ns")
+    due_ns = np.where((marks != 0) & (due_ns != 0), due_ns, TIME_END_NS)
     is_due = due_ns <= now_ns
     if ledger.is_unreviewed:
         has_book = marks != 0
         has_book[grants["next"][grants["next"] != 0] - 1] = False  # only the first grant of a chain has one
-        is_due |= has_book & (books["marks"] != marks)
+        is_due |= has_book & (tables.annex_field("marks") != marks)
     due = grants[np.flatnonzero(is_due)[:REVIEWED_MAX]]
     if not len(due):
         ledger.is_unreviewed = False

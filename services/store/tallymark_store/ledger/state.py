@@ -416,7 +416,7 @@ class Ledger:
         )
         return beginning is not None and (
             beginning.has_opening
-            or bool(self.tables.annexes[first]["usage"])
+            or bool(self.tables.annex(first)["usage"])
             or self.shed.of(account, place).last_ns >= 0
         )
 
@@ -439,7 +439,7 @@ class Ledger:
 
     def months_of(self, first: int) -> Iterator[tuple[int, int, int, int, int]]:
         """Yield the months that the tables have of the chain that a grant begins, as `ended_months.Month`."""
-        row = int(self.tables.annexes[first]["month"]) - 1
+        row = int(self.tables.annex(first)["month"]) - 1
         while row >= 0:
             _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
             if start_ns < end_ns:  # else a billing day has replaced the month
@@ -454,15 +454,13 @@ class Ledger:
     def is_stale(self, account: int, place: int) -> bool:
         """Return whether the recount of an account's feature is due."""
         first = core.first_grant(self.tables.native, account, place)
-        return (
-            first >= 0 and place in self.versions.beginnings and bool(self.tables.annexes[first]["is_stale"])
-        )
+        return first >= 0 and place in self.versions.beginnings and bool(self.tables.annex(first)["is_stale"])
 
     def stale(self) -> list[tuple[int, int]]:
         """Return all accounts whose recounts are due, each with the place of the feature."""
         if not self.features or not self.tables.counters[LedgerCounters.HAS_STALE]:
             return []
-        grants = self.tables.grants[np.flatnonzero(self.tables.annexes["is_stale"])]
+        grants = self.tables.grants[np.flatnonzero(self.tables.annex_field("is_stale"))]
         grants = grants[np.isin(grants["feature"], list(self.versions.beginnings))]
         self.tables.counters[LedgerCounters.HAS_STALE] = len(grants) > 0
         return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
@@ -577,7 +575,7 @@ class Ledger:
     def measured_ns(self, account: int, place: int) -> int:
         """Return from which event time on an account's usage rows have the events that were stored before a feature; 0: they have none."""
         first = core.first_grant(self.tables.native, account, place)
-        return 0 if first < 0 else int(self.tables.annexes[first]["measured_ns"])
+        return 0 if first < 0 else int(self.tables.annex(first)["measured_ns"])
 
     def erase(self, accounts: list[int], offset: int, append_ns: int) -> None:
         """End the subscriptions of the accounts that the record at an offset erases, and remove the values that caps know of them."""

@@ -51,7 +51,7 @@ def suspend_marks(
 
 
 def _note_book(ledger: Ledger, account: int, place: int, key: int, offset: int) -> None:
-    book = ledger.tables.annexes[next(ledger.tables.chain(account, place))]
+    book = ledger.tables.annex(next(ledger.tables.chain(account, place)))
     percent, percent_high, left, left_low = (int(book[name]) for name in _KEPT)
     ledger.notes.add(Suspended(offset, account, place, key, (percent, percent_high, left, left_low)))
 

@@ -104,16 +104,19 @@ def number_of(words: Any) -> int:
 class Grant:
     """The row of a grant and its annex, whose fields are read and written by name."""
 
-    __slots__ = ("_annex", "_grant")
+    __slots__ = ("_grant", "_row", "_tables")
 
-    def __init__(self, grant: Row, annex: Row) -> None:
-        self._grant, self._annex = grant, annex
+    def __init__(self, tables: Tables, row: int, grant: Row) -> None:
+        self._tables, self._row, self._grant = tables, row, grant
 
     def __getitem__(self, name: str) -> Any:
-        return (self._annex if name in _OF_ANNEX else self._grant)[name]
+        return (self._tables.annex(self._row) if name in _OF_ANNEX else self._grant)[name]
 
     def __setitem__(self, name: str, value: Any) -> None:
-        (self._annex if name in _OF_ANNEX else self._grant)[name] = value
+        if name in _OF_ANNEX:
+            self._tables.write_annex(self._row, name, value)
+        else:
+            self._grant[name] = value
 
 
 def _are_set(annexes: Rows) -> npt.NDArray[np.bool_]:
@@ -154,7 +157,8 @@ class Tables:
         self.counters[LedgerCounters.DUE_NS] = TIME_END_NS
         self.tranches = Tranches()
         self._grants = Arena(GRANT, reserve_rows=_ROWS_RESERVED)
-        self._annexes = Arena(ANNEX, reserve_rows=_ROWS_RESERVED)
+        self._annexes = Arena(ANNEX, reserve_rows=_ROWS_RESERVED + 1)
+        self._annex_rows = Arena(np.uint32, reserve_rows=_ROWS_RESERVED)
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
         self._usages = Arena(USAGE, reserve_rows=_ROWS_RESERVED)
         self._index = Index()
@@ -174,14 +178,31 @@ class Tables:
         """The grants."""
         return self._grants.array[: self.counters[LedgerCounters.GRANTS]]
 
-    @property
-    def annexes(self) -> Rows:
-        """The annexes of the grants."""
-        return self._annexes.array[: self.counters[LedgerCounters.GRANTS]]
+    def annex(self, row: int) -> Row:
+        """Return the annex of a grant, to be read: grants without one of their own share an empty one."""
+        return self._annexes.array[self._annex_rows.array.item(row)]
+
+    def annex_field(self, name: str) -> Rows:
+        """Return a copy of one field of the annexes, by grant."""
+        found: Rows = self._annexes.array[name][self._annex_rows.array[: len(self.grants)]]
+        return found
+
+    def annexes_of(self, rows: npt.NDArray[Any]) -> Rows:
+        """Return a copy of the annexes of some grants."""
+        found: Rows = self._annexes.array[self._annex_rows.array[rows]]
+        return found
+
+    def write_annex(self, row: int, name: str, value: Any) -> None:
+        """Write a field of a grant's annex."""
+        if not self._annex_rows.array.item(row):
+            if value in {0, (0, 0)}:
+                return
+            core.give_annex(self.native, row)
+        self.annex(row)[name] = value
 
     def grant(self, row: int) -> Grant:
         """Return a grant with its annex."""
-        return Grant(self._grants.array[row], self._annexes.array[row])
+        return Grant(self, row, self._grants.array[row])
 
     @property
     def months(self) -> Rows:
@@ -206,7 +227,8 @@ class Tables:
     @property
     def grant_bytes(self) -> int:
         """About the memory of the grants, their annexes, their index and their tranches."""
-        rows = self.grants.nbytes + self.annexes.nbytes
+        rows = len(self.grants) * (GRANT.itemsize + self._annex_rows.row_bytes)
+        rows += self.counters.item(LedgerCounters.ANNEXES) * ANNEX.itemsize
         return rows + self._index.memory_bytes + 250 * len(self.tranches.rows)
 
     def _used(self, counter: int) -> Rows:
@@ -214,14 +236,14 @@ class Tables:
 
     def usage_chain(self, first: int) -> Iterator[int]:
         """Yield the usage rows of the chain that a grant begins."""
-        row, following = int(self.annexes[first]["usage"]) - 1, self.usages["next"]
+        row, following = int(self.annex(first)["usage"]) - 1, self.usages["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
 
     def month_chain(self, first: int) -> Iterator[int]:
         """Yield the months of the chain that a grant begins."""
-        row, following = int(self.annexes[first]["month"]) - 1, self.months["next"]
+        row, following = int(self.annex(first)["month"]) - 1, self.months["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
@@ -257,6 +279,7 @@ class Tables:
                 **{f"{name}_room": len(rows) for name, rows in arrays.items()},
                 index=(self._index.table, self._index.shards),
                 annexes=self._annexes.array,
+                annex_rows=self._annex_rows.array,
                 counters=self.counters,
                 hints=self._hints,
                 **self._others,
@@ -294,9 +317,11 @@ class Tables:
         return was_short
 
     def _grow_annexes(self) -> None:
-        if len(self._annexes.array) < len(self._grants.array):
-            self._annexes.ensure(len(self._grants.array))
-            self._native = None
+        room = len(self._grants.array)
+        for arena, rows in ((self._annexes, room + 1), (self._annex_rows, room)):
+            if len(arena.array) < rows:
+                arena.ensure(rows)
+                self._native = None
 
     def _double(self, counter: int) -> None:
         self._lengthen(counter, 2 * len(self._lists[counter]))
@@ -334,7 +359,7 @@ class Tables:
         """Return the first grants of the chains whose recounts the records from an offset on have made due. These records aren't committed."""
         rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
         rows = rows[rows >= 0]
-        found: Rows = self.grants[np.unique(rows[self.annexes["is_stale"][rows] != 0])]
+        found: Rows = self.grants[np.unique(rows[self.annexes_of(rows)["is_stale"] != 0])]
         return found
 
     def make_stale(self, offset: int, firsts: Ints) -> None:
@@ -392,13 +417,14 @@ class Tables:
     def earlier_annexes(self, applied: int) -> Rows:
         """Return the annexes that aren't 0 as of the folded offset, as KEPT_ANNEX."""
         changes = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, applied) :]
-        if not len(changes) and not _are_set(self.annexes).any():
+        are_set = _are_set(self._annexes.array[: self.counters[LedgerCounters.ANNEXES] + 1])
+        if not len(changes) and not are_set.any():
             return np.zeros(0, KEPT_ANNEX)
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
         changes = changes[(changes["row"] >= 0) & (changes["row"] < count)]
         changed, firsts = np.unique(changes["row"], return_index=True)
-        rows = np.union1d(np.flatnonzero(_are_set(self.annexes[:count])), changed)
-        annexes = self.annexes[rows]
+        rows = np.union1d(np.flatnonzero(are_set[self._annex_rows.array[:count]]), changed)
+        annexes = self.annexes_of(rows)
         annexes[rows.searchsorted(changed)] = changes["before"][_ANNEX_FIELDS][firsts]
         found = np.zeros(len(rows), KEPT_ANNEX)
         found["row"], found[_ANNEX_FIELDS] = rows, annexes
@@ -444,7 +470,6 @@ class Tables:
             raise ValueError("an annex belongs to no grant")
         self._grants.fill(grants)
         self._grow_annexes()
-        self._annexes.array[annexes["row"]] = annexes[_ANNEX_FIELDS]
         self._months.fill(months)
         self._usages.fill(usages)
         self._lengthen(LedgerCounters.POSTINGS, len(postings) + _FIRST_ROOM)
@@ -460,3 +485,6 @@ class Tables:
         self._native, row = None, 0
         while row < len(grants):
             row = core.index_grants(self.ready(), row)
+        for row in annexes["row"][self._annex_rows.array[annexes["row"]] == 0].tolist():
+            core.give_annex(self.native, row)
+        self._annexes.array[self._annex_rows.array[annexes["row"]]] = annexes[_ANNEX_FIELDS]

@@ -152,7 +152,7 @@ class Run:
         while True:
             while review := due_review(self.ledger, self.now):
                 self.write(review)
-            due = self.ledger.tables.annexes["due_ns"]
+            due = self.ledger.tables.annex_field("due_ns")
             self.now = int(min([end_ns, *due[due > self.now]]))
             if not (due[due > 0] <= self.now).any():
                 return

@@ -301,3 +301,17 @@ def test_the_upgrade_keeps_every_month_and_balance(seed):
         )
     assert state()[0] == [{}, {}, {}]
     run.driver.check_digests()
+
+
+def test_a_one_time_grant_takes_an_annex_only_while_it_needs_one():
+    run = RecountedRun(1, None)
+    run.store(*(grant_event(1, "api", 10, id=f"pack {number}") for number in range(3)))
+    run.send(1, 5, BASE)  # a recount writes all three grants
+    size = run.ledger.tables.grant_bytes
+    run.store(grant_event(1, "api", 10, id="another"))
+    assert run.ledger.tables.grant_bytes - size == 124
+    run.store(change_event(1, "api", "pack 1", limit="soft", max_overage=7, id="soft"))
+    for _ in range(2):
+        assert sorted(one.overage_max for one in run.ledger.balances(1, 0, run.now)) == [0, 0, 0, 7]
+        run.restart()
+    run.driver.check_digests()
