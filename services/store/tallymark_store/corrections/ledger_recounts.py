@@ -34,7 +34,7 @@ _SHED_POLL_S: Final = 1.0
 _SHED_INTERVAL_NS: Final = (
     3_600 * SECOND_NS
 )  # between two searches for months that late events or loads have brought
-_SHED_A_TURN: Final = 10  # chains
+_SHED_A_TURN: Final = 5  # chains: a few milliseconds of the loop's time
 _SHED_A_COMMIT: Final = 500  # chains, after which shedding waits for the fold
 
 
