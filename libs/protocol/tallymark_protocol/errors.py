@@ -50,7 +50,7 @@ class ErrorCode(enum.IntEnum):
     UNKNOWN_METRIC = 32  # no metric has this code
     METRIC_EXISTS = 33  # a metric with this code already exists
     NOT_FOUND = 34  # the requested object doesn't exist
-    EVENTS_DROPPED = 35  # the required raw events are past their retention, or were erased
+    EVENTS_DROPPED = 35  # the required raw events or months are past their retention, or were erased
     KEY_EXISTS = 36  # a key with this name already exists
     LIMIT_REACHED = 37  # the account's remaining balance of the feature is too low
     FEATURE_EXISTS = 38  # a feature with this code already exists
@@ -307,7 +307,7 @@ class Reason(enum.IntEnum):
     BAD_OPERATION = 17  # the metric's aggregation doesn't allow the operation type
     TIME_IN_FUTURE = 18  # the timestamp is more than one hour ahead of the server's clock
     TIME_BEFORE_EPOCH = 19  # the timestamp is before 1970
-    PERIOD_SEALED = 20  # the timestamp is in a sealed billing period
+    PERIOD_SEALED = 20  # the timestamp is in a sealed billing period, or too old for retention
     VALUE_OUT_OF_RANGE = 21  # the value is outside the metric's range
     VALUE_NOT_TEXT = 22  # the metric counts unique strings, but the value isn't a string
     VALUE_NOT_NUMBER = 23  # the metric takes integers, but the value isn't an integer
@@ -366,7 +366,8 @@ _SENTENCES: dict[int, str] = {
     Reason.TIME_IN_FUTURE: "its timestamp is more than one hour ahead of the server's clock",
     Reason.TIME_BEFORE_EPOCH: "its timestamp is before 1970-01-01T00:00:00Z",
     Reason.PERIOD_SEALED: (
-        "the billing period of its timestamp is sealed: it ended longer ago than the metric's grace_seconds"
+        "the billing period of its timestamp is sealed: it ended longer ago than the metric's grace_seconds; "
+        "or it lies before the earliest change that retain_months or retain_daily_months allow, which `tallymark status` shows"
     ),
     Reason.VALUE_OUT_OF_RANGE: "its value is outside the range of the metric's values",
     Reason.VALUE_NOT_TEXT: "the metric counts unique strings, so the value must be a string",

@@ -139,6 +139,9 @@ CORRECTION_NAME_BYTES_MAX = 128  # also of its author, and of the reference that
 REASON_BYTES_MAX = 1_024  # why an event was voided
 GRACE_SECONDS_MAX = 10 * 366 * 86_400  # ten years
 RETAIN_RAW_DAYS_MAX = 36_600  # a hundred years
+RETAIN_DAILY_MONTHS_MIN = 3
+RETAIN_MONTHS_MIN = 13
+RETAIN_MONTHS_MAX = 600
 ERROR_MESSAGE_BYTES_MAX = 4_096  # longer messages are cut
 
 HANDSHAKE_BYTES_MAX = 64 * 1024  # body of a frame before the handshake, and of control frames after it

@@ -111,7 +111,7 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
     # How long after its end a period accepts late events, before it is sealed. With None, periods are never sealed.
     grace_seconds: int | None = None
     description: str = ""  # free-form text
-    # The minimum number of days to keep raw events; None keeps them forever. Totals are never dropped.
+    # The minimum number of days to keep raw events; None keeps them forever. Totals stay.
     retain_raw_days: int | None = None
     # The decimal places of stored values, 0 to 12: with 6, the value 45_500_000 is 45.5 units. None means whole numbers, or
     # values that only the caller scales. Not allowed for COUNT_UNIQUE. If None, it can be set once in a later update.

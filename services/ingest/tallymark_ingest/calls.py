@@ -36,6 +36,7 @@ from tallymark_ingest.operations.runner import Runner
 from tallymark_ingest.passed_changes import entry_for, pass_with_entry
 from tallymark_ingest.plan_admin import PlanAdmin
 from tallymark_ingest.refunds import refund
+from tallymark_ingest.retention import RetentionKeeper
 from tallymark_ingest.sealed_loads import SealedLoads
 from tallymark_ingest.share_calls import ShareCalls
 from tallymark_ingest.single_changes import SingleChanges
@@ -101,6 +102,7 @@ from tallymark_protocol.messages import (
     MetricList,
     MetricsResult,
     MetricUpdate,
+    OperationRequest,
     OperationsCheck,
     OperationSubmit,
     PlanCall,
@@ -114,6 +116,7 @@ from tallymark_protocol.messages import (
     QueryTop,
     QueryTotals,
     RefusalsResult,
+    RetentionGet,
     ShareGet,
     SharesCheck,
     SourcesKnown,
@@ -173,6 +176,7 @@ class GatewayCalls:
         cluster: administration of the cluster's stores.
         runner: runs operations.
         audit_log: stores and lists its entries.
+        retention: moves its horizons.
         test_clock: moves the test clock; None without one.
     """
 
@@ -251,13 +255,22 @@ class GatewayCalls:
         self._sealed_loads = SealedLoads(
             coordinator, clock, config.partition_count, self._loads, self._ask_leader, self.runner.connected
         )
+        self.retention = RetentionKeeper(
+            coordinator,
+            clock,
+            config.partition_count,
+            self._ask_within,
+            self.runner.connected,
+            self.runner.catalog,
+            self._loads,
+        )
         self._operations = OperationCalls(
             coordinator,
             clock,
             self.runner,
             self._loads,
             self._accounts.names_of,
-            self._sealed_loads.check_request,
+            self._check_loads,
         )
         self.moved_credits = MovedCredits(self._joins, self.runner.connected)
         self._shares = ShareCalls(
@@ -323,6 +336,8 @@ class GatewayCalls:
             return await self._submit(connection, call)
         if isinstance(call, OperationsCheck):
             return await self._operations.check(call)
+        if isinstance(call, RetentionGet):
+            return await self.retention.info()
         if isinstance(call, AuditList):
             return await self.audit_log.page(call, self.actor_of(connection), self._operations.running)
         if isinstance(call, MetricDelete | FeatureDelete):
@@ -463,6 +478,8 @@ class GatewayCalls:
     async def _switch_load(self, connection: ServerConnection, call: LoadApply | LoadRevert) -> LoadsResult:
         """Apply or revert a load. A retry gets the answer of its first attempt, whatever has become of the load since."""
         try:
+            version = call.code if isinstance(call, LoadApply) else None
+            await self.retention.check_load(call.metric_code, call.name, version)
             if isinstance(call, LoadApply):  # an operation that undoes its revert of a load must not fail
                 is_step = self.actor_of(connection).is_operation
                 await self._sealed_loads.check(call.metric_code, call.name, call.code, only_staged=is_step)
@@ -477,6 +494,10 @@ class GatewayCalls:
             entry.requested_ns,
         )
         return LoadsResult([LoadInfo(call.name, call.metric_code, state.value, call.code, "", at_ns, at_ns)])
+
+    async def _check_loads(self, request: OperationRequest) -> None:
+        await self.retention.check_request(request)
+        await self._sealed_loads.check_request(request)
 
     def _trim_audit_log(self) -> None:
         self.audit_log.trim()

@@ -121,6 +121,7 @@ class GatewayServer(HandlerBase):
         self._audited = AuditedChunks(self._calls.audit_log, coordinator, clock)
         self.cluster = self._calls.cluster
         self.test_clock = self._calls.test_clock
+        self.retention = self._calls.retention
         self.bills = BillSchedule(clock, coordinator, self._calls.runner.connected, config.close_after_days)
         self._unimeter = UnimeterCalls(
             config.unimeter, guard.access, lambda: self.address, self._stores.nodes.inside
@@ -158,6 +159,7 @@ class GatewayServer(HandlerBase):
         if self._config.watches_cluster:
             self.cluster.watch()
         self.bills.start()
+        self.retention.start()
         self._calls.moved_credits.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
@@ -165,6 +167,7 @@ class GatewayServer(HandlerBase):
         if self.test_clock is not None:
             await self.test_clock.close()
         await self.bills.close()
+        await self.retention.close()
         await self._calls.moved_credits.close()
         await self._calls.runner.close()
         await self._calls.audit_log.close()

@@ -19,6 +19,7 @@ from tallymark_framing.addresses import split_address
 from tallymark_node.toml_parsing import parse_toml
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.rules.retention import Retention, check_retention
 from tallymark_runtime.coordinator import Coordinator, factory
 
 ENV_PREFIX = "TALLYMARK_"
@@ -142,6 +143,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # How much log may wait for archiving while the store is busy, at most a quarter of `log_bytes_max`. 0: archiving never
     # waits.
     archive_lag_bytes_max: int = 2 * 1024**3
+    # How many closed months keep their daily totals, at least 3. Older days are [deleted](retention.md). 0: as many as
+    # `retain_months`.
+    retain_daily_months: int = 0
+    # How many closed months are kept, at least 13. Older totals, bills and raw events are [deleted](retention.md). 0: all.
+    retain_months: int = 0
 
     # --- Gateways
     # Close each bill this many days after its end. 0: only by hand.
@@ -317,6 +323,7 @@ def _with_defaults(values: Mapping[str, Any]) -> Settings:
         if not least <= value <= most:  # true for NaN
             raise InvalidRequestError(f"{name} must be {least} to {most}, not {value}")
     _check_texts(settings)
+    check_retention(Retention(settings.retain_daily_months, settings.retain_months))
     given_defaults = frozenset(name for name in values if not settings.is_set(name))
     return msgspec.structs.replace(settings, given_defaults=given_defaults)
 

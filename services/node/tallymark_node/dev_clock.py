@@ -75,5 +75,8 @@ async def do_due_work(
     if stop.is_last or next_closing_ns() <= clock.now_ns():
         await bills.close_due_bills()
     return min(
-        await due_work.catch_up(parts), await alerts.catch_up(is_first=stop.is_first), next_closing_ns()
+        await due_work.catch_up(parts),
+        await alerts.catch_up(is_first=stop.is_first),
+        await gateway.retention.step(),
+        next_closing_ns(),
     )

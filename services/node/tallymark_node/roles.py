@@ -17,6 +17,7 @@ from tallymark_ingest.unimeter.calls import UnimeterConfig
 from tallymark_node.config import Settings, open_coordinator_of, sites_of, unimeter_address_of
 from tallymark_node.monitor import Monitor, software_version
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.rules.retention import Retention
 from tallymark_query import service as query
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.cluster.catalog import register
@@ -66,6 +67,7 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
         ),
         memory_bytes=settings.memory_bytes,
         account_names_max=settings.account_names_max,
+        retention=Retention(settings.retain_daily_months, settings.retain_months),
         dedup_window_ns=settings.dedup_window_seconds * 10**9,
         is_partition_count_set=settings.is_set("partition_count"),
         is_dedup_window_set=settings.is_set("dedup_window_seconds"),

@@ -24,6 +24,7 @@ from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
+from tallymark_store.calls.retention import RetentionCalls
 from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
 from tallymark_store.calls.status import StatusCalls
@@ -177,6 +178,7 @@ def compose(
             knows_terms=True,
             knows_operations=True,
             copies_coordinator=config.copies_coordinator,
+            retention=(config.retention.daily_months, config.retention.months),
         ),
         sources=definitions.sources,
         moving=ports.moving,
@@ -337,6 +339,7 @@ def compose(
             ErasureCalls(store, *erasures, purger, partition_count=partition_count),
             single_changes,
             BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
+            RetentionCalls(store, reads, corrections, config.retention, checkpointer.ask),
         ),
     )
 

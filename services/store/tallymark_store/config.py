@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.rules.retention import Retention
 from tallymark_store import memory_budget
 from tallymark_store.fold.cell_months import Ages
 from tallymark_store.replication.ports import ReplicaConfig
@@ -38,6 +39,7 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     ages: Ages = Ages()  # at which ended months leave memory
     # Names of accounts in the cluster; each partition registers its share.
     account_names_max: int = 10_000_000
+    retention: Retention = Retention()
     lease_ttl_s: float = 2.0
     replication: ReplicaConfig | None = None  # None: times that follow from the lease
     # Whether the log below the checkpoints is dropped, as far as the archive has its events, if there is an archive. Without

@@ -37,6 +37,8 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
     if (tm_judge_events(payload, columns, slots, metrics->schemas, moment->append_ns, verdicts) != n) return 0;
     if (tm_sealed_events(payload, columns, slots, metrics->calendar, billings, moment->sealing_ns, verdicts, is_sealed))
         return 0;
+    tm_time_range(payload, columns, moment->append_ns, verdicts, judge->times);
+    if (judge->times[0] < moment->earliest_ns) return 0;
     if (columns->encoding[COLUMN_ID] == PLAIN &&
         !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, moment, verdicts))
         return 0;
@@ -46,6 +48,5 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
             moment->base_offset, moment->append_ns};
     /* There is room for all of them: `tm_judge_chunks` has just had them in the table. */
     tm_insert_chunks(judge->chunks, remembered, 0, count);
-    tm_time_range(payload, columns, moment->append_ns, verdicts, judge->times);
     return n;
 }

@@ -595,6 +595,7 @@ typedef struct {
     int64_t base_offset;
     int64_t append_ns;
     int64_t sealing_ns;   /* the time by which periods are sealed */
+    int64_t earliest_ns;  /* retention refuses events that are timed before */
     int64_t floor_offset; /* of the ids that count */
     int64_t keep_offset;  /* of the ids that may not be overwritten */
 } tm_moment;

@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from tallymark import AsyncClient, NotAllowedError, Receipt
 from tallymark.history.corrections import has_voids
+from tallymark.reading.kept_time import unless_deleted
 from tallymark_files.cells.columns import Bools, Ints, missing_in
 from tallymark_files.ingestion.earlier_properties import EarlierProperties
 from tallymark_files.rows.event_columns import Batch, EventColumns, given_ids, sample_of
@@ -185,9 +186,9 @@ class EarlierLoads:
     async def _is_used(self, metric: str) -> bool:
         if metric not in self._used:
             try:
-                used = await self._client.top_accounts(metric, ALL_TIME, limit=1)
+                used = await unless_deleted(self._client.top_accounts(metric, ALL_TIME, limit=1))
                 # Of a metric whose usage was voided, no account is left.
-                self._used[metric] = bool(used) or await has_voids(self._client, metric)
+                self._used[metric] = used is None or bool(used) or await has_voids(self._client, metric)
             except NotAllowedError:  # the key may only store events
                 self._used[metric] = True
         return self._used[metric]

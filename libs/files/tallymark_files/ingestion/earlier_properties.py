@@ -13,11 +13,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from tallymark import OTHER, AsyncClient, InvalidRequestError, NotAllowedError
+from tallymark.reading.kept_time import in_kept_time
 from tallymark_core.library import core
 from tallymark_files.cells.columns import Bools, Ints
 from tallymark_files.recognition.column_names import FINALITY, words_of
@@ -25,7 +27,6 @@ from tallymark_files.rows.event_columns import EventColumns, sample_of
 from tallymark_files.rows.event_ids import KEY_WORDS, KeyNumbers, Words, ids_of
 from tallymark_files.rows.texts import property_keys
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.periods.boundaries import ALL_TIME
 
 _SUBSETS_MAX: Final = 15  # of gained columns; of more, each alone and all together are tried
 _VALUES_MAX: Final = 50  # different values of lost columns
@@ -239,7 +240,7 @@ class EarlierProperties:
     async def _stored_values(self, metric: str, keys: tuple[str, ...]) -> list[tuple[tuple[str, str], ...]]:
         """Return the values that stored events have in some dimensions; none if they are unknown or too many."""
         try:
-            rows = await self._client.breakdown(None, metric, ALL_TIME, group_by=list(keys))
+            rows = await in_kept_time(partial(self._client.breakdown, None, metric, group_by=list(keys)))
         except (
             NotAllowedError,
             InvalidRequestError,

@@ -6,15 +6,16 @@ new usage.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from tallymark import AsyncClient, NotAllowedError
+from tallymark.reading.kept_time import in_kept_time
 from tallymark_files.cells.columns import Ints
 from tallymark_files.rows.event_columns import EventColumns, given_ids
 from tallymark_protocol.definitions.loads import LoadState
-from tallymark_protocol.periods.boundaries import ALL_TIME
 
 
 class _Applied(NamedTuple):
@@ -91,8 +92,8 @@ class RowsInLoads:
                     load.applied_code,
                     [
                         (month.start_ns, month.end_ns)
-                        for month, totals in await self._client.series(
-                            None, load.applied_code, ALL_TIME, unit="month"
+                        for month, totals in await in_kept_time(
+                            partial(self._client.series, None, load.applied_code, unit="month")
                         )
                         if totals.count
                     ],

@@ -43,6 +43,7 @@ from tallymark_protocol.messages.keys import *
 from tallymark_protocol.messages.metrics import *
 from tallymark_protocol.messages.operations import *
 from tallymark_protocol.messages.plans import *
+from tallymark_protocol.messages.retention import *
 from tallymark_protocol.messages.senders import *
 from tallymark_protocol.messages.single_changes import *
 from tallymark_protocol.messages.totals import *

@@ -18,6 +18,7 @@ from tallymark_protocol.messages import (
     metrics,
     operations,
     plans,
+    retention,
     senders,
     single_changes,
     totals,
@@ -94,6 +95,8 @@ Call = (
     | caps.StoreCaps
     | bills.BillsCall
     | bills.StoreBills
+    | retention.RetentionGet
+    | retention.StoreRetention
     | feature_usage.StoreFeatureUsage
     | feature_usage.FeatureUsageCall
     | corrections.StoreCorrections

@@ -105,6 +105,7 @@ from tallymark_protocol.messages import (
     QueryTop,
     QueryTotals,
     RefusalList,
+    RetentionGet,
     RevertRequest,
     SenderCreate,
     SenderCustomers,
@@ -254,6 +255,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     OperationSubmit: frozenset({Right.MANAGE}),  # and those of its request
     OperationsCheck: frozenset({Right.READ, Right.MANAGE}),
     AuditList: frozenset({Right.MANAGE, Right.ADMIN}),
+    RetentionGet: frozenset({Right.MANAGE, Right.ADMIN}),
     WebhookCreate: frozenset({Right.MANAGE}),
     WebhookList: frozenset({Right.MANAGE}),
     WebhookDelete: frozenset({Right.MANAGE}),
@@ -321,6 +323,7 @@ _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
     AccountJoin,
     AccountSeparate,
     JoinSettle,
+    RetentionGet,
     WebhookCreate,
     WebhookList,
     WebhookDelete,

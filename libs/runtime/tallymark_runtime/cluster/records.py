@@ -85,6 +85,9 @@ class Node(msgspec.Struct, frozen=True):
     knows_version_gaps: bool = False  # whether its release reads plans whose version numbers have gaps
     knows_terms: bool = False  # whether its release reads plans with a yearly term
     copies_coordinator: bool = False  # whether it is a store that keeps a copy of the coordinator's records
+    retention: tuple[int, int] | None = (
+        None  # of a store whose release knows it: `retain_daily_months`, `retain_months`
+    )
 
 
 class Units(msgspec.Struct, frozen=True):

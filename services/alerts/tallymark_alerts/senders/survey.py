@@ -13,10 +13,13 @@ from typing import NamedTuple
 from tallymark_alerts.senders.due_hours import Task, Tasks
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.moves import Moves
-from tallymark_alerts.senders.ports import SenderUsage
+from tallymark_alerts.senders.ports import SenderUsage, Used
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.spans import ScanSpan, scan_spans
 from tallymark_alerts.senders.tally import Tally
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.horizons import kept_since
+from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import ZoneTable
 
 
@@ -50,12 +53,13 @@ class Surveyor:
             await self._usage.follow(corrections.revision)
             self._followed = corrections.revision
         found = []
-        for scan in scan_spans(self._start_ns, now_ns, self._zone):
+        for whole in scan_spans(self._start_ns, now_ns, self._zone):
             tasks: Tasks = {}
             voided = {}
-            if corrections.voids and not scan.is_expired:
-                voided = await self._usage.voided(corrections.voids, scan.span)
-            for account_id, used in (await self._usage.totals(scan.span)).items():
+            if corrections.voids and not whole.is_expired:
+                voided = await self._usage.voided(corrections.voids, whole.span)
+            scan, totals = await self._kept_totals(whole)
+            for account_id, used in totals.items():
                 if self._accounts and account_id not in self._accounts:
                     continue
                 tally.count(account_id, used, is_expired=scan.is_expired)
@@ -70,6 +74,17 @@ class Surveyor:
                     tasks[account_id] = task
             found.append(Surveyed(scan, tasks))
         return found
+
+    async def _kept_totals(self, scan: ScanSpan) -> tuple[ScanSpan, dict[int, Used]]:
+        """Return a span without the days that retention has deleted, and its totals. These days had nothing to report."""
+        try:
+            return scan, await self._usage.totals(scan.span)
+        except InvalidRequestError as error:
+            kept_ns = kept_since(error)
+            if kept_ns is None or not scan.is_expired or kept_ns >= scan.span.end_ns:
+                raise
+        span = Period(kept_ns, scan.span.end_ns)
+        return scan._replace(span=span), await self._usage.totals(span)
 
     def compared(self, corrections: Corrections, surveyed: Surveyed, undone: AbstractSet[int]) -> None:
         """Note that the hours of accounts were compared, but for `undone` ones."""

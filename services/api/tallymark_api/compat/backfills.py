@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from tallymark import EventSource, InvalidRequestError, MetricSchema, Period
+from tallymark.reading.kept_time import unless_deleted
 from tallymark_api import limits
 from tallymark_api.requests.route import ApiContext
 from tallymark_protocol.definitions.loads import LoadState
@@ -88,8 +89,9 @@ async def with_events(context: ApiContext, schema: MetricSchema) -> list[MetricS
     ]
 
     async def has_events(code: str) -> bool:
-        period = ALL_TIME
-        rows = await context.client.breakdown(None, code, period, group_by=(), timeout=limits.CALL_SECONDS)
+        read = context.client.breakdown(None, code, ALL_TIME, group_by=(), timeout=limits.CALL_SECONDS)
+        if (rows := await unless_deleted(read)) is None:
+            raise _refused(schema, "and retention has deleted some of them")
         return any(row.value.count for row in rows)
 
     return same_type if any([await has_events(other.code) for other in same_type]) else []

@@ -102,6 +102,9 @@ export const versionsOf = async (code) => (await ask(`${pathOf("plans", code)}/v
 /** Returns a handler that answers with `otherwise` if the key doesn't cover a request. */
 export const ifForbidden = (otherwise) => (error) => (error.status === 403 ? otherwise : Promise.reject(error));
 
+/** Returns a metric's usage of all time; null where retention has deleted some of it. */
+export const allUsage = (metric) => ask("/v1/usage", { metric, period: "all", limit: "0" }).catch((error) => (error.document?.code === "events_dropped" ? null : Promise.reject(error)));
+
 const rightsByKey = new Map(); // a key's rights never change
 
 /** Returns what the key allows: the answer of /v1/rights. */

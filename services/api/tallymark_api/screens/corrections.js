@@ -1,6 +1,6 @@
 // The sections for a metric's loads, the explanation of a total, statements, and correcting single events.
 
-import { ask, isSealing, metricOf, metricPath, textOf } from "./api.js";
+import { allUsage, ask, isSealing, metricOf, metricPath, textOf } from "./api.js";
 import { h, link, moment, saveText, table } from "./elements.js";
 import { many, number, time } from "./format.js";
 import { act, each, live, renewAll, sure } from "./parts.js";
@@ -29,7 +29,7 @@ export function loads(metric) {
       ...(load.applied_code ? [{ load, code: load.applied_code, state: load.state, since: load.changed_at }] : []),
       ...load.versions.map(({ code, created_at, is_complete }) => ({ load, code, state: is_complete ? "staged" : "incomplete", since: created_at })),
     ]);
-    const sums = await each(versions, ({ code }) => ask("/v1/usage", { metric: code, period: "all", limit: "0" }));
+    const sums = await each(versions, ({ code }) => allUsage(code));
     const apply = async (load, version) => {
       const found = await repeatsOf(metric.code, load.name, version);
       if (!found.length || window.confirm(`${found.join(" ")} Apply it anyway?`)) await change(load, "/apply", "POST", { version });
@@ -43,12 +43,12 @@ export function loads(metric) {
       const isLast = versions[place + 1]?.load !== load;
       return [
         load.name + (load.applied_code && code !== load.applied_code ? ", new version" : ""),
-        STATES[state],
+        STATES[state] + (sums[place] ? "" : ", past retention"),
         h("span", { class: "row" },
           (state === "staged" || state === "reverted") && sure("Apply", () => apply(load, code)),
           state === "applied" && sure("Revert", () => change(load, "/revert")),
           state !== "applied" && isLast && sure("Discard", () => change(load, "", "DELETE"))),
-        sums[place].total, sums[place].count, sums[place].accounts,
+        sums[place]?.total, sums[place]?.count, sums[place]?.accounts,
         moment(since, time(since, metric.time_zone)),
       ];
     });

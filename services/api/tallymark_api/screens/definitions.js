@@ -1,6 +1,6 @@
 // The section that lists, creates and changes metrics, and what the forms of other definitions share with it.
 
-import { allMetrics, ask, forget, may, pathOf } from "./api.js";
+import { allMetrics, allUsage, ask, forget, may, pathOf } from "./api.js";
 import { link, table } from "./elements.js";
 import { listOf, many, number, wordsOf } from "./format.js";
 import { AMOUNT, asking, changing, folded, live } from "./parts.js";
@@ -11,8 +11,8 @@ const PERIODS = [["calendar", "a calendar month"], ["30-days", "30 days"], ["day
 
 /** Deletes a new definition, unless a metric has events that would go with it. */
 export async function deleteUnused(path, metric, what) {
-  const { count } = await ask("/v1/usage", { metric, period: "all", limit: "0" });
-  if (count) throw new Error(`${many(count, what)} would be lost: delete it from the command line instead`);
+  const usage = await allUsage(metric);
+  if (usage?.count !== 0) throw new Error(`${usage ? many(usage.count, what) : "its usage"} would be lost: delete it from the command line instead`);
   await changing("DELETE", path);
 }
 
@@ -65,10 +65,10 @@ const changedMetric = (codes) => asking([
 ], "Change the metric", async ({ code, description, days }) => {
   if (!description && !days) throw new Error("fill in a description, or a number of days");
   const path = pathOf("metrics", code);
-  const [known, { count, accounts }] = await Promise.all([ask(path), ask("/v1/usage", { metric: code, period: "all", limit: "0" })]);
+  const [known, usage] = await Promise.all([ask(path), allUsage(code)]);
   if (days && known.grace_seconds !== null) throw new Error(`the periods of ${code} are sealed ${many(known.grace_seconds / 86_400, "day")} after their end, and that can't be changed`);
   const set = async (fields) => changing("PUT", path, { ...await ask(path), ...fields });
-  const sealing = `Each billing period of ${code}, including past ones, is sealed ${many(days, "day")} after its end: its late events are refused, and its corrections become adjustments. The metric has ${many(count, "event")} of ${many(accounts, "account")}.`;
+  const sealing = `Each billing period of ${code}, including past ones, is sealed ${many(days, "day")} after its end: its late events are refused, and its corrections become adjustments.${usage ? ` The metric has ${many(usage.count, "event")} of ${many(usage.accounts, "account")}.` : ""}`;
   return {
     says: [description && `The description of ${code} becomes “${description}”.`, days && sealing].filter(Boolean).join(" "),
     work: () => set({ ...(description && { description }), ...(days && { grace_seconds: days * 86_400 }) }),

@@ -244,7 +244,7 @@ async def _send(client: AsyncClient, batch: list[Event], *, is_again: bool) -> i
         if first.reason == Reason.PERIOD_SEALED:
             raise InvalidRequestError(
                 "the metric's periods are sealed, and accept no earlier events: create it without grace_seconds, and set grace_seconds after "
-                "`backfill`"
+                "`backfill`. Retention seals old months, too: see `tallymark status`"
             )
         if first.reason == Reason.UNKNOWN_METRIC:
             raise NotFoundError(

@@ -232,6 +232,7 @@ class IngestRun:
         import msgspec
 
         from tallymark import NotAllowedError
+        from tallymark.reading.kept_time import unless_deleted
         from tallymark_protocol.periods.boundaries import ALL_TIME
         from tallymark_protocol.values.scale import DECIMALS
 
@@ -242,7 +243,7 @@ class IngestRun:
         if not self._request.manner.is_scaled or schema is None or schema.decimals or schema.scaled:
             return plan
         try:
-            if await self._client.top_accounts(schema.code, ALL_TIME, limit=1):
+            if await unless_deleted(self._client.top_accounts(schema.code, ALL_TIME, limit=1)) != []:
                 if schema.scaled == 0:
                     raise click.UsageError(f"metric {schema.code} has usage in whole units: omit --scaled")
                 return plan

@@ -24,23 +24,24 @@ def loads() -> None:
 @client_command
 async def list_(options: Options, metric: str) -> None:
     """List the loads of METRIC with their totals."""
+    from tallymark.reading.kept_time import unless_deleted
     from tallymark_node import output
     from tallymark_protocol.periods.boundaries import ALL_TIME
     from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         found = await client.loads.list(metric)
-        whole = ALL_TIME
         versions = [version for load in found for version in _versions(load)]
-        usages = {version.code: await client.query(None, version.code, whole) for version in versions}
+        # None: retention has deleted some of the version's days.
+        usages = {one.code: await unless_deleted(client.query(None, one.code, ALL_TIME)) for one in versions}
     if options.as_json:
         output.document(
             [
                 {
                     **_document(load),
-                    "total": str(usages[load.code].total),
-                    "events": usages[load.code].count,
-                    "accounts": usages[load.code].value.accounts,
+                    "total": None if (usage := usages[load.code]) is None else str(usage.total),
+                    "events": None if usage is None else usage.count,
+                    "accounts": None if usage is None else usage.value.accounts,
                 }
                 for load in found
             ]
@@ -56,9 +57,9 @@ async def list_(options: Options, metric: str) -> None:
                 (
                     version.load.name,
                     version.state,
-                    f"{usages[version.code].total or 0:,}",
-                    output.number(usages[version.code].count),
-                    output.number(usages[version.code].value.accounts),
+                    "past retention" if (usage := usages[version.code]) is None else f"{usage.total or 0:,}",
+                    "" if usage is None else output.number(usage.count),
+                    "" if usage is None else output.number(usage.value.accounts),
                     output.moment(to_ns(version.since)),
                 )
                 for version in versions

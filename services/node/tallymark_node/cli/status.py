@@ -10,6 +10,7 @@ import click
 from tallymark_node.cli.cluster import open_gateway
 from tallymark_node.cli.cluster_status import capacity_json, named_partitions, store_state
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
+from tallymark_node.cli.retention_status import retention_status
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -105,6 +106,10 @@ async def _webhooks(_: Options, client: AsyncClient) -> _Summary:
     return _Summary(str(len(found)), problems)
 
 
+async def _retention(_: Options, client: AsyncClient) -> _Summary:
+    return _Summary(*await retention_status(client))
+
+
 _LINES = {
     "cluster": _cluster,
     "metrics": _metrics,
@@ -112,6 +117,7 @@ _LINES = {
     "operations": _operations,
     "senders": _senders,
     "webhooks": _webhooks,
+    "retention": _retention,
 }
 _LINE_SECONDS = 5.0
 
@@ -119,7 +125,7 @@ _LINE_SECONDS = 5.0
 @click.command(short_help="Show the server's health and what needs attention.")
 @client_command
 async def status(options: Options) -> int | None:
-    """Show a summary of the server: stores, memory and disk, definitions, running operations, senders and webhooks.
+    """Show a summary of the server: stores, memory and disk, definitions, running operations, senders, webhooks and retention.
 
     Lines that your key has no right to read are marked as not covered.
 

@@ -211,7 +211,8 @@ class PartitionArchive:
         if partition is None or partition.applied < partition.index.log_start:
             return  # the copy was removed meanwhile, or a snapshot is being put in force
         log_ns = partition.index.append_ns_before(partition.applied)
-        self.retention.set_rules(retention.rules(partition.fold.schemas, min(log_ns, shared.clock.now_ns())))
+        fold, wall_ns = partition.fold, min(log_ns, shared.clock.now_ns())
+        self.retention.set_rules(retention.rules(fold.schemas, wall_ns, fold.rules.horizons))
 
     def has_room_to_fetch(self, file: ArchiveFile) -> bool:
         """Whether it makes sense to fetch a file from the archive's home, to drop events from it."""

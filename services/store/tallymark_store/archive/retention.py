@@ -2,7 +2,7 @@
 
 A metric's schema sets how many days its raw events are kept (`retain_raw_days`). An event is dropped once both its event time and
 its append time are before the metric's cutoff. The cutoff advances in steps of a day or of an eighth of the retention time, so a
-file is rewritten only a few times in total, not daily.
+file is rewritten only a few times in total, not daily. The horizon of the setting `retain_months` is a cutoff, too.
 
 The current time is the partition's log time, or this node's clock if that is earlier, so a leader whose clock ran ahead can't
 make other nodes drop events early. All replicas drop the same events in the same order, each at its own pace. Until then a
@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 from tallymark_runtime.disk import Disk
 from tallymark_store.archive.cut import write_part
 from tallymark_store.archive.lazy_arrow import pa, pq
@@ -66,15 +67,15 @@ def cutoff_ns(days: int, now_ns: int, day_ns: int) -> int:
     return max(now_ns // step * step - days * day_ns, 0)
 
 
-def rules(schemas: SchemaTable, now_ns: int) -> dict[int, Rule]:
+def rules(schemas: SchemaTable, now_ns: int, horizons: Horizons = NO_HORIZONS) -> dict[int, Rule]:
     """Return the present rules, by the uids of metrics."""
     found = {}
     for slot in range(schemas.count):
         record = schemas.record(slot)
         days = record.schema.retain_raw_days
-        if days is None:
-            continue
-        cutoff = cutoff_ns(days, now_ns, DAY_NS)
+        cutoff = max(
+            0 if days is None else cutoff_ns(days, now_ns, DAY_NS), horizons.periods_ns(record.schema)
+        )
         if cutoff > 0:
             found[record.uid] = Rule(record.schema.code, cutoff)
     return found

@@ -19,12 +19,13 @@ _RETRY_NS: Final = 600 * _SECOND_NS  # for which the instant that a refusal name
 
 
 def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, now_ns: int) -> None:
-    """Refuse a change in the past that needs dropped raw events.
+    """Refuse a change in the past that needs dropped raw events, or that retention has sealed.
 
     Raises:
         InvalidRequestError: its `details["earliest_ns"]` is an instant from which on the change is possible.
     """
     ledger, account = partition.judged.ledger, change.account
+    partition.judged.rules.announced.check_change(change.from_ns, "the change of the subscription")
     if partition.judged.rules.version < TERMS:
         closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
         if closed is not None and change.from_ns < closed.end_ns:

@@ -44,6 +44,7 @@ def checked_billing(
     set_ns = _set_ns(partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns)
     change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
     if change is not None:
+        partition.judged.rules.announced.check_change(change.from_ns, "the billing day")
         _check_unclosed(partition, change, sealing_ns)
     return change
 
@@ -116,7 +117,7 @@ def _earliest_start(
     partition: Partition, account: int, billing: Billing, now_ns: int, sealing_ns: int
 ) -> int:
     """Return the first instant from a billing's start on at which it would move nothing that is settled."""
-    from_ns = billing.from_ns
+    from_ns = max(billing.from_ns, partition.judged.rules.announced.sealed_ns)
     while True:
         until_ns = max(
             _stored_until(partition, account, from_ns),

@@ -21,6 +21,7 @@ from tallymark_protocol.messages import (
     StoreFeatureUsage,
     StoreLevel,
     StoreMetric,
+    StoreRetention,
     StoreShares,
     StoreSources,
     StoreStatus,
@@ -37,6 +38,7 @@ from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NAME_CALLS, NameCalls
 from tallymark_store.calls.partition_reads import READS
 from tallymark_store.calls.reads import ReadCalls, refuse_damaged
+from tallymark_store.calls.retention import RetentionCalls
 from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.withdrawals import WithdrawalCalls
@@ -63,6 +65,7 @@ class Calls:
         erasures: answers calls about erasures.
         single_changes: voids events, and sets levels.
         bills: answers calls about bills.
+        retention: answers calls about horizons.
     """
 
     def __init__(
@@ -79,6 +82,7 @@ class Calls:
         erasures: ErasureCalls,
         single_changes: SingleChanges,
         bills: BillCalls,
+        retention: RetentionCalls,
     ) -> None:
         self.reads = reads
         self.erasures = erasures
@@ -92,6 +96,7 @@ class Calls:
         self._corrections = corrections
         self._single_changes = single_changes
         self._bills = bills
+        self._retention = retention
 
     async def call(self, call: Call, caller: Hashable = None) -> Message | None:
         """Answer a call; None where it is none to a store.
@@ -127,6 +132,8 @@ class Calls:
             return self._entitlements.ended_shares(call)
         if isinstance(call, StoreBills):
             return await self._bills.answer(call)
+        if isinstance(call, StoreRetention):
+            return await self._retention.answer(call)
         if isinstance(call, StoreWithdraw):
             return await self._withdrawals.answer(call)
         if isinstance(call, StoreCorrections):

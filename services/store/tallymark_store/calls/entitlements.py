@@ -59,6 +59,7 @@ from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.customer_calls import CustomerCalls
+from tallymark_store.calls.deleted_months import check_feature_months_kept
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.corrections.calls import CorrectionCalls
@@ -184,7 +185,11 @@ class EntitlementCalls:
             case RefusalList():
                 return await self._refusals(partition, call)
             case _:
-                return await self._feature_months(partition, call)
+                page = await self._feature_months(partition, call)
+                account = call.account_id if isinstance(call, FeatureMonths) else None
+                place = await self._place_of(partition, call.feature)
+                check_feature_months_kept(partition, account, place, call.period, self._now_ns(partition))
+                return page
 
     # ------------------------------------------------------------ billing days
 

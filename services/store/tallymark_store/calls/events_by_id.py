@@ -38,6 +38,10 @@ def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
         found = ids.offsets_of(account, [schemas.record(one).uid for one in slots], call.event_ids)
         return [offset for offset in found.tolist() if max(call.from_offset, 0) <= offset < end]
 
+    # An id would otherwise be searched for among deleted events too, which is refused.
+    kept_ns = partition.fold.rules.horizons.periods_ns(schemas.record(slot).schema)
+    if call.start_ns < kept_ns < call.end_ns:
+        call = msgspec.structs.replace(call, start_ns=kept_ns)
     try:
         if own := offsets([slot]):
             return msgspec.structs.replace(call, from_offset=min(own), end_offset=max(own) + 1)

@@ -193,6 +193,7 @@ def _with_advice(error: Exception) -> Exception:
         not isinstance(error, InvalidRequestError)
         or error.code != ErrorCode.EVENTS_DROPPED
         or "erased_account" in error.details
+        or "horizon_ns" in error.details
     ):
         return error
     return InvalidRequestError(

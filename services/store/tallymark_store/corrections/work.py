@@ -221,6 +221,7 @@ class Work:
         copies = await reader.copies(chosen)
         plan = await reader.offload(planner.applied, chosen, copies, voided)
         self._check_room(plan, len(out))
+        self._check_unsealed(plan)
         events = (held for change in plan.changes.values() for held in change.events)
         await reader.offload(self._awaited, metrics, events)  # refuses before the first step
         changes = await changes_of(reader, plan)
@@ -243,6 +244,8 @@ class Work:
         # A correction that has yet to arrive here is noted as reverted, so that it never comes into force.
         known = known or Correction(self._uid(reader), self._terms, 0)
         self._terms = known.terms
+        if known.times is not None:
+            self._partition.judged.rules.announced.check_change(known.times[0], "the correction")
         window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
         events = await reader.at(slots, window, await reader.offload(left_of, known))
@@ -255,6 +258,14 @@ class Work:
             await self._write(reader, plan, changes)
         uncorrected = _backfilled_since(reader.metrics, known) if events else []
         return msgspec.structs.replace(self._effect(plan, changes), uncorrected=uncorrected)
+
+    def _check_unsealed(self, plan: CorrectionPlan) -> None:
+        """Refuse a plan with events that retention has sealed, or whose amendment would move events there."""
+        announced, amendment = self._partition.judged.rules.announced, self._terms.amendment
+        if announced.sealed_ns and (events := [held for one in plan.changes.values() for held in one.events]):
+            announced.check_change(times_of(events)[0], "the correction")
+            if amendment is not None and amendment.time_ns is not None:
+                announced.check_change(amendment.time_ns, "the amendment")
 
     def _check_room(self, plan: CorrectionPlan, covered: int) -> None:
         covered += sum(len(change.events) for change in plan.changes.values())

@@ -17,6 +17,7 @@ Functions that read or move the totals of a `Fold`:
     level_cells, active_accounts   the sums of all changes of amounts; the accounts with usage in a range
     snapshots, digests             copies for checkpoints; digests for comparing replicas
     erased, erased_values          the erased accounts; removing their text from the dimensions
+    retention                      deleting the months before a horizon
     cold_units, spilled_copies     spilling cold totals to files; reading spilled totals
     cell_months, cell_floors       the months and ages by which totals spill; deleting the totals of ended time
 

@@ -25,12 +25,14 @@ from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import AdjustmentLine, Mark
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold import retention
 from tallymark_store.fold.adjustments import Adjustments
 from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
 from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.bills import Bills
+from tallymark_store.fold.cell_floors import drop_cells
 from tallymark_store.fold.correction_steps import CorrectionChange, Settle, Step, unpacked
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
@@ -40,7 +42,15 @@ from tallymark_store.fold.level_cells import keep_levels
 from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.reached_totals import ReachedTotals
-from tallymark_store.fold.rules import BILLS, FIRST, MONTH_RECORDS, BeginHistory, Change, LogRules
+from tallymark_store.fold.rules import (
+    BILLS,
+    FIRST,
+    MONTH_RECORDS,
+    BeginHistory,
+    Change,
+    DeleteMonths,
+    LogRules,
+)
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
 from tallymark_store.fold.unit_files import SpilledFiles
@@ -184,7 +194,18 @@ class Fold:
         keep_levels(self, self.rules)
         if isinstance(change, BeginHistory):
             self.alerts.positions.begin(change.name, change.began_ns, self.alerts.count)
+        if isinstance(change, DeleteMonths):
+            self._delete_months()
         self.applied = offset + 1
+
+    def _delete_months(self) -> None:
+        horizons = self.rules.horizons
+        drop_cells(self.state, self.schemas, retention.cutoffs_of(horizons, self.schemas))
+        if horizons.month:
+            self.alerts.drop_before(horizons.start_ns)
+            self.month_records.drop_before(horizons.month)
+            retention.drop_closings(self.bills, horizons.month)
+            retention.drop_corrections(self.corrections, self.schemas, horizons)
 
     def put_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
         """Apply the CORRECTION record at `offset`. Raises RemoteProtocolError for malformed tables."""

@@ -15,6 +15,7 @@ from tallymark_protocol.messages import Mark
 from tallymark_protocol.model import MetricSchema, PeriodType
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.bill_marks import Marks
+from tallymark_store.fold.rules import BILLS, LogRules
 from tallymark_store.fold.schemas import SchemaTable
 
 Ints = npt.NDArray[np.int64]
@@ -30,6 +31,15 @@ def load_slots(schemas: SchemaTable) -> frozenset[int]:
 def carries_over(schema: MetricSchema) -> bool:
     """Return whether an event of a metric may change the lines of later months. A recount marks what features carry over."""
     return schema.aggregation.is_over_time or schema.period_type in {PeriodType.YEAR, PeriodType.LIFETIME}
+
+
+def earliest_of_load(marks: Marks, schemas: SchemaTable, rules: LogRules, slot: int) -> int:
+    """Return the time of a load's earliest event; 0 where that is unknown, or the slot is no load's."""
+    record = schemas.record(slot)
+    is_load = is_part(record.schema.code) and slot not in schemas.voids_slots
+    if not is_load or rules.version < BILLS or schemas.offsets_of(slot)[0] < rules.bills_offset:
+        return 0
+    return marks.loads.get(record.uid, TIME_END_NS)
 
 
 def mark_batch(

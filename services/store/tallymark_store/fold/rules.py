@@ -32,6 +32,9 @@ After an earlier state of a log is restored, the log begins a new **history** (`
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
 stay open until an operator ends the restore, so that applications can resend the events that they sent after the backup.
 
+The rules also have the **horizons** of retention (`fold.retention`). They are announced first, and from then on the judge refuses
+the changes that they seal. A later record deletes the months before them.
+
 The rules of a partition created by a move to more partitions (`tallymark_protocol.values.partitions`) include its predecessors. No
 record adds them: the partition's log begins after a checkpoint that contains them.
 
@@ -48,6 +51,7 @@ import numpy.typing as npt
 
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 
 HISTORIES: Final = 2  # the first version that knows histories
 NAMES: Final = 3  # the first version that knows the names of accounts
@@ -70,6 +74,7 @@ TERMS: Final = 13  # the first version by which an allowance belongs to a paid t
 LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all changes of an amount
 AGES: Final = 13  # the first version whose replicas all take snapshots with files for each month
 MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
+RETENTION: Final = 13  # the first version that knows horizons
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
@@ -104,7 +109,20 @@ class EndRestore(msgspec.Struct, frozen=True, tag="end_restore", forbid_unknown_
     """Periods are sealed by log time again."""
 
 
-Change = RaiseVersion | BeginHistory | EndRestore  # the content of a RULES record
+class AnnounceHorizons(msgspec.Struct, frozen=True, tag="announce_horizons", forbid_unknown_fields=True):
+    """The months before these horizons are about to be deleted. Earlier horizons withdraw an announcement."""
+
+    horizons: Horizons
+
+
+class DeleteMonths(msgspec.Struct, frozen=True, tag="delete_months", forbid_unknown_fields=True):
+    """The months before these horizons are deleted."""
+
+    horizons: Horizons
+
+
+# The content of a RULES record.
+Change = RaiseVersion | BeginHistory | EndRestore | AnnounceHorizons | DeleteMonths
 
 
 class Predecessor(msgspec.Struct, frozen=True, array_like=True):
@@ -129,6 +147,9 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     bills_offset: int = 0  # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
     # Windows and months that start at this instant or later follow version 13. It is 0 in a log that had no features by then.
     terms_ns: int = NEVER
+    horizons: Horizons = NO_HORIZONS  # reads go by these; they never fall
+    announced: Horizons = NO_HORIZONS  # changes go by these; they are never before `horizons`
+    announced_ns: int = 0  # the append time of the last announcement
 
     @property
     def inherited_end(self) -> int:
@@ -148,6 +169,12 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         """Return the rules behind a RULES record at `offset` that was appended at `append_ns`."""
         if isinstance(change, EndRestore):
             return msgspec.structs.replace(self, restored_ns=-1)
+        if isinstance(change, AnnounceHorizons):
+            announced = change.horizons.later(self.horizons)
+            return msgspec.structs.replace(self, announced=announced, announced_ns=append_ns)
+        if isinstance(change, DeleteMonths):
+            horizons = change.horizons.later(self.horizons)
+            return msgspec.structs.replace(self, horizons=horizons, announced=horizons.later(self.announced))
         if isinstance(change, BeginHistory):
             restored_ns = self.restored_ns if change.restored_ns < 0 else self.sealing_ns(change.restored_ns)
             return msgspec.structs.replace(

@@ -23,7 +23,14 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.chunks.layout import ABSENT, CHUNK_ENTRY_BYTES, COLUMN_ID, PAYLOAD_HEADER_BYTES, PLAIN
+from tallymark_protocol.chunks.layout import (
+    ABSENT,
+    CHUNK_ENTRY_BYTES,
+    COLUMN_ID,
+    PAYLOAD_HEADER_BYTES,
+    PLAIN,
+    TIME_ABSENT,
+)
 from tallymark_protocol.chunks.payload import (
     C_CHUNK_TABLE,
     C_CHUNKS,
@@ -33,6 +40,7 @@ from tallymark_protocol.chunks.payload import (
     COLUMNS,
     OK,
 )
+from tallymark_protocol.chunks.single_events import sent_times
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
@@ -64,7 +72,7 @@ if TYPE_CHECKING:
 _PAYLOAD_SIZES: Final = struct.Struct(
     "<8xIIIH2xI"
 )  # events, chunks, encodings, metrics, bytes of their codes
-_MOMENT: Final = struct.Struct("<5q")  # `tm_moment` in the core
+_MOMENT: Final = struct.Struct("<6q")  # `tm_moment` in the core
 
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
@@ -129,7 +137,8 @@ def prepare_fresh(
             return None  # the ids may be in a file
     sealing_ns = judged.rules.sealing_ns(append_ns) if schemas.has_grace else append_ns
     base = index.log_end
-    moment = _MOMENT.pack(base, append_ns, sealing_ns, max(floor, table_low), table_low)
+    earliest_ns = judged.rules.announced.sealed_ns
+    moment = _MOMENT.pack(base, append_ns, sealing_ns, earliest_ns, max(floor, table_low), table_low)
     if not core.judge_fresh(
         judged.native.address,
         metrics.native.address,
@@ -241,7 +250,8 @@ def prepare(
 
         def judge_new(found: Bytes, *, stores: bool) -> tuple[Ints, int]:
             if has_grants:
-                judge_grants(ledger, payload, columns, partition.judged.schemas, slots, append_ns, found)
+                schemas, earliest_ns = partition.judged.schemas, partition.judged.rules.announced.sealed_ns
+                judge_grants(ledger, payload, columns, schemas, slots, append_ns, found, earliest_ns)
             return _judge_each_event(
                 partition,
                 index,
@@ -436,9 +446,10 @@ def _barred(
     verdicts: Bytes,
     without_memory: Mask | None,
 ) -> Bytes | None:
-    """Return by event the verdict of a sealed period or of full memory, else 0; None where neither can apply."""
+    """Return by event the verdict of a sealed time or of full memory, else 0; None where neither can apply."""
     schemas = partition.judged.schemas
-    if not schemas.has_grace and without_memory is None:
+    earliest_ns = 0 if columns[C_TIME_ENCODING] == ABSENT else partition.judged.rules.announced.sealed_ns
+    if not schemas.has_grace and not earliest_ns and without_memory is None:
         return None
     barred = np.zeros(len(verdicts), dtype=np.uint8)
     if schemas.has_grace:
@@ -448,6 +459,9 @@ def _barred(
             payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, barred
         )
         barred *= _PERIOD_SEALED
+    if earliest_ns:
+        times = sent_times(payload, columns)
+        barred[(times < earliest_ns) & (times != TIME_ABSENT)] = _PERIOD_SEALED
     if without_memory is not None:
         barred[without_memory & (barred == 0)] = _MEMORY_FULL
     return barred

@@ -73,12 +73,16 @@ def judge_grants(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
+    earliest_ns: int,
 ) -> None:
-    """Refuse the accepted events of a payload that are no grants, or that an account has already."""
+    """Refuse the accepted events of a payload that are no grants, that an account has already, or that start before `earliest_ns`."""
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new(data, columns, found, verdicts)
     for number, (place, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
-        if starts_ns < append_ns and starts_ns < raw_events_ns(ledger, schemas, place, append_ns):
+        if earliest_ns and starts_ns < earliest_ns:
+            events = found.events[found.pattern_of == number]
+            verdicts[events[verdicts[events] == _ACCEPTED]] = int(Reason.PERIOD_SEALED)
+        elif starts_ns < append_ns and starts_ns < raw_events_ns(ledger, schemas, place, append_ns):
             for event in found.events[found.pattern_of == number].tolist():
                 account = read_event(data, columns, event).account
                 if verdicts[event] == _ACCEPTED and ledger.needs_raw_events(account, place, starts_ns):

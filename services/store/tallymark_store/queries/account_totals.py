@@ -18,6 +18,7 @@ from tallymark_store.fold.account_totals import day_rows, month_stats, period_st
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.fold.schemas import DAY_NS, SlotPart
 from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
+from tallymark_store.queries.deleted_months import check_plan, periods_kept_ns, plan_error
 from tallymark_store.queries.questions import Question, Questions, filters_of_part
 from tallymark_store.queries.scan import bucket_plan as p
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
@@ -121,9 +122,11 @@ class AccountTotals:
     def _cells_of(
         self, request: StoreTotals, account: int, slot: int, plan: IntArray
     ) -> TotalsByGroup | None:
-        """Return what cells have of an account's totals by a plan without raw events; None where some day lacks cells."""
+        """Return what cells have of an account's totals by a plan without raw events; None where some day lacks cells, or may."""
         fold = self._fold
         plan = self._without_empty_years(slot, plan)
+        if plan_error(fold, slot, plan) is not None:
+            return None
         cells = TotalsByGroup(fold.rules)
         named = [(item.key, item.values) for item in request.filters]
         selection = fold.dimensions.selection(fold.schemas, slot, named)
@@ -161,6 +164,7 @@ class AccountTotals:
         cells = TotalsByGroup(self._fold.rules)
         if self._fold.billings.count and not question.filters and not group_by:
             plan = self._add_months(cells, question, account)
+        check_plan(self._fold, slot, plan)
         intervals, in_cells = _without_cells(plan) if len(plan) >= _SERIES_MIN else ([], range(len(plan)))
         series = self._day_series(cells, account, slot, plan, selection, group_by)
         for bucket in in_cells:
@@ -187,12 +191,12 @@ class AccountTotals:
         months = fold.billings.months_of(account)
         if not months.billings or not fold.schemas.counts_months(question.slot):
             return plan
-        plan = plan.copy()
+        plan, kept_ns = plan.copy(), periods_kept_ns(fold, question.slot)
         lengths = question.ends - question.starts
         is_first = np.isin(question.starts, [billing.from_ns for billing in months.billings])
         for bucket in np.flatnonzero(is_first | (lengths > _MONTH_NS_MIN)).tolist():
             start_ns, end_ns = question.request.buckets[bucket]
-            if 0 <= start_ns < end_ns and months.has_whole_cell(start_ns, end_ns):
+            if 0 <= start_ns < end_ns and end_ns > kept_ns and months.has_whole_cell(start_ns, end_ns):
                 plan[bucket] = 0
                 if (stats := month_stats(fold, account, question.slot, start_ns)) is not None and stats.count:
                     cells.add(bucket, (), stats)

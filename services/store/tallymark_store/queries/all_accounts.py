@@ -29,6 +29,7 @@ from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state_arrays import StateArrays
 from tallymark_store.queries.account_rows import is_behind, joined, listed, ranked, summed, without
+from tallymark_store.queries.deleted_months import check_plan
 from tallymark_store.queries.questions import Question, filters_of_part
 from tallymark_store.queries.row_sums import Sums, rows_of_cells
 from tallymark_store.queries.scan import bucket_plan as p
@@ -85,6 +86,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         joins: bool = False,
         beside: Sequence[SlotPart] = (),
     ) -> None:
+        check_plan(fold, question.slot, question.plan)
         self._fold = fold
         self._question = question
         self._beside = beside

@@ -58,6 +58,7 @@ from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccou
 from tallymark_store.queries.counted_accounts import CountedAccountsRead, Member
 from tallymark_store.queries.counted_events import CountedEvents, as_corrected
 from tallymark_store.queries.counted_parts import CountedTotals
+from tallymark_store.queries.deleted_months import check_period
 from tallymark_store.queries.held_accounts import AllChanges, HeldAccountsRead, rows_for
 from tallymark_store.queries.held_amounts import HeldAmounts, members_of
 from tallymark_store.queries.questions import Questions, check_account, filters_of_part
@@ -151,6 +152,11 @@ class Reads:
                 return self._amounts.plan(request, request.account_id, now_ns)
             return self._accounts.plan(request, request.account_id)
         return looked(partial(self.begin_all_accounts, request, now_ns=now_ns))
+
+    def first_event_ns(self) -> int:
+        """Return an instant before which no event is timed; TIME_END_NS where there is no event."""
+        bounds = map(self._questions.bounds, range(self._fold.schemas.count))
+        return min((low for low, high in bounds if low < high), default=TIME_END_NS)
 
     def _is_over_time(self, slot: int) -> bool:
         return aggregation(self._fold.schemas, slot).is_over_time
@@ -288,6 +294,8 @@ class Reads:
         if counted and not schemas.has_cells_of_parts(slot):
             return None
         stats, start, end = period_stats(self._fold, request.account_id, slot, at_ns)
+        if request.at_ns is not None:
+            check_period(self._fold, slot, end)
         if stats is None:
             stats = empty_stats(aggregation(schemas, slot))
         names = set()

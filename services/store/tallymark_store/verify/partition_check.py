@@ -327,9 +327,11 @@ class PartitionCheck:
             Gone,
             PeriodTotals,
             compare,
+            dropped_of_kept,
             leave_erased_sets,
             period_cell_count,
             running_totals,
+            without_deleted,
         )
 
         report, number = self._report, self._number
@@ -367,9 +369,8 @@ class PartitionCheck:
                     f"partition {number} was not recounted: files of its archive are in remote storage"
                 )
                 return
-            gone = Gone(
-                running.fold.schemas, manifest.dropped, running.applied, len(running.fold.corrections.out)
-            )
+            dropped = dropped_of_kept(manifest.dropped, running.fold)
+            gone = Gone(running.fold.schemas, dropped, running.applied, len(running.fold.corrections.out))
             passes = max(1, -(-period_cell_count(running.fold) // _PASS_CELLS))
             for part in range(passes):
                 report.progress(f"partition {number}: recounting from the archive, {part + 1} of {passes}")
@@ -393,7 +394,7 @@ class PartitionCheck:
                         file=self._archive,
                         partition=number,
                     )
-                recounted = counted.result()
+                recounted = without_deleted(counted.result(), running.fold)
                 told = running_totals(running.fold, (part, passes))
                 for totals in (told, recounted):
                     leave_erased_sets(totals, running.fold.schemas, newest.fold.erased)

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
@@ -28,6 +29,7 @@ from tallymark_store.fold.cell_stats import moment_of
 from tallymark_store.fold.corrections import NO_OFFSETS, are_among
 from tallymark_store.fold.erased import Erased
 from tallymark_store.fold.level_cells import LEVEL_START
+from tallymark_store.fold.retention import cutoffs_of
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.schemas import K_FIXED, K_LIFETIME, SchemaTable
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -295,6 +297,24 @@ class Gone:
             if missing > item.events or (is_all and missing + self.unseen < item.events):
                 found.append((item, missing))
         return found
+
+
+def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
+    """Return totals without the periods that retention has deleted. An archive may still have events of these."""
+    floors = [
+        fold.schemas.period_of(slot, periods_ns)[0]
+        for slot, (_, periods_ns) in cutoffs_of(fold.rules.horizons, fold.schemas).items()
+    ]
+    kept: npt.NDArray[Any] = totals[totals["start"] >= np.array(floors, np.int64)[totals["slot"]]]
+    return kept
+
+
+def dropped_of_kept(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
+    """Return the dropped events as far as kept totals miss them: events of deleted periods make their number a maximum."""
+    start_ns = fold.rules.horizons.start_ns
+    return [
+        msgspec.structs.replace(one, is_at_most=True) if one.start_ns < start_ns else one for one in dropped
+    ]
 
 
 def leave_erased_sets(totals: npt.NDArray[Any], schemas: SchemaTable, erased: Erased) -> None:

@@ -23,6 +23,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
     accounts: dict[str, set[int]] = {}  # by metric, up to ACCOUNTS_COUNTED_MAX accounts with events
     uncounted: set[str] = set()  # the metrics whose only events are staged, reverted or voided
+    partly_deleted: set[str] = set()  # the metrics that may have usage in months without daily totals
     subscribed: set[str] = set()  # the features in subscribers' overrides, or in their versions of plans
 
     def accounts_text(self, metrics: Iterable[str]) -> str:
@@ -75,6 +76,7 @@ def reasons_to_stay(
         reason = found["metrics", code] = _first(
             accounts and f"it has the usage of {accounts}",
             "it has loads or corrections" * (code in usage.uncounted),
+            "it may have usage in months without daily totals" * (code in usage.partly_deleted),
             needed.get(code, ""),
             *(f"the metric {one} counts its events" for one in derived),
             otherwise,
@@ -101,6 +103,8 @@ def _feature_reason(feature: Feature, plans: Iterable[Plan], needed: dict[str, s
     accounts = usage.accounts_text(metrics_of(feature))
     return _first(
         accounts and f"it has the usage or grants of {accounts}",
+        "it may have usage in months without daily totals"
+        * bool(usage.partly_deleted & {*metrics_of(feature)}),
         *(f"the plan {plan.code} includes it" for plan in plans if feature.code in plan.features),
         "subscribers have it" * (feature.code in usage.subscribed),
         "every account has its default allowance" * (feature.default is not None),

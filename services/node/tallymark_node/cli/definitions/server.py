@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
 from tallymark import AsyncClient, EventSource, Feature, MetricSchema, Period, Plan
+from tallymark.reading.kept_time import in_kept_time, unless_deleted
 from tallymark_alerts.webhooks.calls import check_secret
 from tallymark_documents import values
 from tallymark_node.cli.allowances import feature_decimals
@@ -22,7 +24,7 @@ from tallymark_node.cli.definitions.entries import (
 )
 from tallymark_node.cli.definitions.file import at, definitions_of
 from tallymark_protocol.messages import LoadList, LoadsResult
-from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 
 async def read_present(client: AsyncClient) -> Present:
@@ -68,11 +70,11 @@ async def _read_usage(client: AsyncClient, wanted: Definitions, present: Present
         if feature != wanted.features.get(code):
             codes.update(metrics_of(feature))
     for code in sorted(codes):
-        accounts = usage.accounts[code] = set()
-        async for total in client.list_totals(code, Period(0, TIME_END_NS)):
-            accounts.add(total.account_id)
-            if len(accounts) >= ACCOUNTS_COUNTED_MAX:
-                break
+        accounts = await unless_deleted(_accounts_of(client, code, ALL_TIME))
+        if accounts is None:
+            usage.partly_deleted.add(code)
+            accounts = await in_kept_time(partial(_accounts_of, client, code))
+        usage.accounts[code] = accounts
         if code in present.metrics and not accounts and await _has_uncounted_events(client, code):
             usage.uncounted.add(code)
     if present.features.keys() - wanted.features.keys():
@@ -82,6 +84,15 @@ async def _read_usage(client: AsyncClient, wanted: Definitions, present: Present
         async for subscription in client.plans.subscribers():
             usage.subscribed.update(subscription.overrides)
     return usage
+
+
+async def _accounts_of(client: AsyncClient, code: str, period: Period) -> set[int]:
+    accounts = set()
+    async for total in client.list_totals(code, period):
+        accounts.add(total.account_id)
+        if len(accounts) >= ACCOUNTS_COUNTED_MAX:
+            break
+    return accounts
 
 
 async def _has_uncounted_events(client: AsyncClient, code: str) -> bool:

@@ -170,8 +170,12 @@ class BillCalls:
             self._reads.now_ns(partition),
             store.control_records.sealing_ns(partition),
         )
+        layouts.check_kept(read.accounts)
+        horizons = fold.rules.horizons
         found = await BillsPage(partition, self._reads, read, subjects[0], layouts).run(as_of)
         store.folding.check_kept(partition)
+        if fold.rules.horizons != horizons:
+            raise UnavailableError("retention deleted months while the bills were being read: try again")
         if partition.fold is not fold or fold.schemas.changes != schemas:
             raise UnavailableError("a metric or a load changed while the bills were being read: try again")
         if (
@@ -184,6 +188,9 @@ class BillCalls:
         await self._catch_up(partition, call.accounts)
         fold, accounts, of_all = partition.fold, call.accounts, None
         marks, months = fold.bills.marks, fold.bills.closed.months(fold.month_records)
+        months = [
+            month for month in months if month > fold.rules.horizons.daily_month
+        ]  # no change reaches others
         if accounts is None:
             accounts = heapq.nsmallest(_MARKS_MAX, (one for one in marks.due_accounts if one > call.after))
             of_all = marks.of_all.mark if marks.of_all.is_due else None
@@ -210,7 +217,7 @@ class BillCalls:
                 open_ns = max(
                     open_ns, ranges[-1].end_ns if ranges else subject.base(closed.start_ns).start_ns
                 )
-            times[subject.source.uid] = max(open_ns, 0)
+            times[subject.source.uid] = max(open_ns, partition.judged.rules.announced.sealed_ns)
         if closed is not None:
             times[PLANS_UID] = closed.end_ns
         return OpenSinceResult(times)
@@ -223,7 +230,9 @@ class BillCalls:
         if partition.judged.rules.version < BILLS:
             raise UnavailableError("a store in the cluster doesn't support bills yet: finish the upgrade")
         bills, append = partition.fold.bills, self._store.control_records.append_correction
-        refused, is_new = [], True
+        refused, is_new, horizons = [], True, partition.fold.rules.horizons
+        if isinstance(call, BillsStore | ClosingEnd) and call.month < horizons.month:
+            raise horizons.deleted_error()
         if isinstance(call, BillsStore):
             refused = self._store_bills(partition, call)
         elif isinstance(call, BillsAdjust):

@@ -93,7 +93,8 @@ def _sum_of(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
 def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now_ns: int) -> LineCells | None:
     """Return the cells that have a metric's line for the accounts with some months; None where every account takes a query."""
     schemas, start_ns, end_ns = fold.schemas, period.start_ns, period.end_ns
-    if not 0 <= start_ns < end_ns:
+    schema, horizons = schemas.record(slot).schema, fold.rules.horizons
+    if not 0 <= start_ns < end_ns or end_ns <= horizons.periods_ns(schema):
         return None
     slots = [(slot, False)]
     for own, part in schemas.parts_for(slot, months):
@@ -111,7 +112,6 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         start = start_ns + OWN_MONTH
     elif all(schemas.period_of(own, start_ns) == (start_ns, end_ns) for own, _ in slots):
         start = start_ns
-    schema = schemas.record(slot).schema
     if schema.aggregation.is_over_time:
         if start is None or not start_ns or schemas.has_moved(slot):
             return None
@@ -127,6 +127,7 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         )
     has_days = (
         not schema.aggregation.counts_distinct
+        and horizons.days_ns(schema) <= start_ns
         and end_ns < TIME_END_NS
         and not schemas.has_moved(slot)
         and all(schemas.day_of(own, one)[0] == one for own, _ in slots for one in (start_ns, end_ns))

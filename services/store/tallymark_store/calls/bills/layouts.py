@@ -224,6 +224,10 @@ class Layouts:
         self._ended_ns = min(read.ended_ns or now_ns, now_ns)
         self._has_usage = read.view is not View.SHARE
         self._group_by = None if read.view else read.asked.group_by
+        # Nothing can change in earlier bills and lines, whose days retention may have deleted.
+        horizons = self._fold.rules.horizons
+        self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
+        self._first_month = horizons.month if read.view is View.SHARE else 0
         self._spec = read.asked.period
         self._line: Subject | None = None  # whose own periods the read means
         if read.asked.by_line and len(self._wanted) == 1:
@@ -261,6 +265,19 @@ class Layouts:
             found = self._known[key] = self._layouts(months)
         return found
 
+    def check_kept(self, accounts: list[int] | None) -> None:
+        """Refuse a read of some accounts, or of all, that has a bill which retention has deleted. Raises InvalidRequestError."""
+        horizons, months_of = self._fold.rules.horizons, self._fold.billings.months_of
+        if not horizons.month:
+            return
+        found = (
+            self.common if accounts is None else [one for own in accounts for one in self.of(months_of(own))]
+        )
+        for bill in (layout.bill for layout in found):
+            # A line of a period that no bill has is of no month.
+            if bill.month < horizons.month if bill.month >= 0 else bill.end_ns <= horizons.start_ns:
+                raise horizons.deleted_error()
+
     def _layouts(self, months: AccountMonths) -> list[Layout]:
         if self._line is not None:
             found = [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
@@ -268,6 +285,7 @@ class Layouts:
             found = [
                 Layout(bill, partial(self._slots, months, bill), has_ended=self._has_ended(months, bill))
                 for bill in bill_periods(months, self._spec, self._now_ns)
+                if bill.month >= self._first_month and not (self._first_ns and bill.start_ns < self._first_ns)
             ]
         for one, following in pairwise(found):
             is_first = following.bill.is_own and not one.bill.is_own
@@ -284,6 +302,7 @@ class Layouts:
             for subject in self._wanted
             if self._has_usage or subject.source.is_feature
             for one in self._ranges(months, bill, subject)
+            if not self._first_ns or one.start_ns >= self._first_ns
         ]
 
     def _ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:

@@ -344,7 +344,9 @@ class BillsPage:
             self._rows += sum(len(line.groups) for line in usage if line.groups)
         features, present = self._feature_lines(account, layout.features, keeps_empty=keeps_empty)
         if closed is not None:
-            return msgspec.structs.replace(closed, present=Lines(usage, present))
+            first_ns = self._fold.rules.horizons.reviewed_ns  # the layout lacks earlier lines
+            compared = [line for line in closed.usage if not first_ns or line.start_ns >= first_ns]
+            return msgspec.structs.replace(closed, usage=compared, present=Lines(usage, present))
         bill = BillInfo(account, period.month, period.start_ns, period.end_ns, state, usage, features, name)
         is_compared = view >= View.REVIEW and (
             is_joined or bool(corrected) or features != present or self._read.accounts is not None

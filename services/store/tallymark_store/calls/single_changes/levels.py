@@ -179,6 +179,7 @@ class Levels:
             raise InvalidRequestError(
                 "the time of a level must be in 1970 or later, and at most an hour in the future"
             )
+        partition.judged.rules.announced.check_change(time_ns, "the level")
         if schema.grace_seconds is not None and time_ns < months.open_since(
             schema, metric.zone, self._store.control_records.sealing_ns(partition)
         ):

@@ -105,7 +105,10 @@ class Void:
                 raise InvalidRequestError(
                     f"the event at {place_of(event)} belongs to a level: set the right level for the same instant"
                 )
-            amendment = self._call.amendment
+            amendment, announced = self._call.amendment, self._partition.judged.rules.announced
+            announced.check_change(event.event_time_ns, f"the event at {place_of(event)}")
+            if amendment is not None and amendment.time_ns is not None:
+                announced.check_change(amendment.time_ns, "the amendment")
             found = await (self._void(event) if amendment is None else self._amend(event, amendment))
             if found is not None:
                 return found

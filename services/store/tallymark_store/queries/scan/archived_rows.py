@@ -263,7 +263,8 @@ def check_not_dropped(
         raise InvalidRequestError(
             f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a limited time, and "
             f"{'at most ' if item.is_at_most else ''}{item.events} events timed from {_utc(item.start_ns)} up to "
-            f"{_utc(item.end_ns)} are gone; {else_ask}; a query from that time on (`--from {_utc(item.end_ns)}`), or for "
+            f"{_utc(item.end_ns)} are gone (retain_raw_days, or the setting retain_months); {else_ask}; "
+            f"a query from that time on (`--from {_utc(item.end_ns)}`), or for "
             f"another metric, doesn't need them",
             code=ErrorCode.EVENTS_DROPPED,
             details={

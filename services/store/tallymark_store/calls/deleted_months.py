@@ -1,0 +1,29 @@
+"""Refuses reads of feature usage in months that retention has deleted (ADR 52).
+
+A deleted month looks like a month without usage. A read is therefore checked after it has its answer.
+"""
+
+from __future__ import annotations
+
+from tallymark_protocol.model import PeriodType
+from tallymark_protocol.periods.account_months import MARGIN_NS
+from tallymark_protocol.periods.boundaries import PeriodSpec, month_of, resolve
+from tallymark_store.partition.partition import Partition
+
+
+def check_feature_months_kept(
+    partition: Partition, account: int | None, place: int, spec: PeriodSpec, now_ns: int
+) -> None:
+    """Refuse a read of a feature's deleted months, for one account or for all. Raises InvalidRequestError."""
+    horizons, ledger = partition.judged.rules.horizons, partition.judged.ledger
+    if not horizons.month:
+        return
+    zone = ledger.features[place].zone
+    kept_ns = month_of(horizons.start_ns + MARGIN_NS, zone).start_ns
+    if account is None:
+        is_deleted = resolve(spec, now_ns, PeriodType.CALENDAR, 1, zone).start_ns < kept_ns
+    else:
+        months = ledger.billings.months_of(account).named(spec, now_ns, zone)
+        is_deleted = any(month.end_ns <= max(kept_ns, horizons.start_ns) for month in months)
+    if is_deleted:
+        raise horizons.deleted_error(kept_ns)

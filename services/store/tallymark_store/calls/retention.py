@@ -1,0 +1,183 @@
+"""Handles calls about retention at the partition's leader (ADR 52).
+
+A gateway decides for the whole cluster (`tallymark_ingest.retention`). The leader reports what its partition still needs, and
+checks that again, with its own settings and clock, before it writes a record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from tallymark_framing.turns import Turns
+from tallymark_protocol.messages import (
+    ClosingEnd,
+    Hold,
+    HorizonsSet,
+    LoadsCheck,
+    PartitionRetention,
+    StoreRetention,
+)
+from tallymark_protocol.periods.bill_periods import month_name, month_number
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.retention import NOTICE_NS, Retention, horizons_by_age
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.corrections.calls import CorrectionCalls
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.late_events import earliest_of_load
+from tallymark_store.fold.retention import used_months
+from tallymark_store.fold.rules import RETENTION, AnnounceHorizons, DeleteMonths
+from tallymark_store.partition.partition import Partition
+
+_ACCOUNTS_A_TURN: Final = 2_000
+
+
+class RetentionCalls:
+    """Answers each `StoreRetention`.
+
+    Args:
+        store: whose partitions.
+        reads: of its partitions.
+        corrections: keeps bills and adjustments from changing meanwhile.
+        retention: this store's settings.
+        ask_checkpoint: makes a partition's checkpoint due, which removes the deleted files.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        reads: PartitionReads,
+        corrections: CorrectionCalls,
+        retention: Retention,
+        ask_checkpoint: Callable[[int], None],
+    ) -> None:
+        self._store = store
+        self._reads = reads
+        self._corrections = corrections
+        self._retention = retention
+        self._ask_checkpoint = ask_checkpoint
+
+    async def answer(self, asked: StoreRetention) -> PartitionRetention:
+        """Answer a call.
+
+        Raises:
+            InvalidRequestError: a load has events that retention has sealed.
+            UnavailableError: this store doesn't lead the partition.
+        """
+        partition, call = self._store.serving(asked.partition), asked.call
+        if isinstance(call, HorizonsSet):
+            async with self._corrections.turn(partition):
+                self._set(partition, call)
+                await self._corrections.wait_folded(partition)
+            return self._horizons_of(partition)
+        await self._store.wait_applied(partition)
+        if isinstance(call, LoadsCheck):
+            _check_loads(partition, call)
+            return self._horizons_of(partition)
+        first_ns = partition.fold.rules.horizons.daily_start_ns
+        if not first_ns and any(self._retention):
+            first_ns = await self._first_ns(partition)
+        used = await self._used_months(partition) if any(self._retention) else []
+        self._store.serving(asked.partition)
+        members = self._store.replicas[asked.partition].membership.members
+        closings = partition.fold.bills.closed.closings
+        return msgspec.structs.replace(
+            self._horizons_of(partition),
+            first_ns=first_ns,
+            used=used,
+            closed=[month for month, own in closings.items() if any(one.end.has_calendar for one in own)],
+            finished=[
+                month
+                for month, own in closings.items()
+                if any(one.includes(ClosingEnd(month, TIME_END_NS, True, [], 0)) for one in own)
+            ],
+            holds=list(_holds_of(partition)),
+            stores=[member.node_id for member in members],
+        )
+
+    def _horizons_of(self, partition: Partition) -> PartitionRetention:
+        rules = partition.fold.rules
+        due_ns = rules.announced_ns + NOTICE_NS
+        return PartitionRetention(rules.horizons, rules.announced, due_ns, self._store.clock.now_ns())
+
+    async def _used_months(self, partition: Partition) -> list[int]:
+        async with self._store.folding.held(partition) as run:
+            return await run(partial(used_months, partition.fold.state))
+
+    async def _first_ns(self, partition: Partition) -> int:
+        """Return an instant before which no bill has an event or a subscription."""
+        first_ns, turns = self._reads.of(partition).first_event_ns(), Turns()
+        subscriptions = partition.judged.ledger.subscriptions
+        for done, account in enumerate(subscriptions.accounts, 1):
+            timelines = subscriptions.of(account).values()
+            first_ns = min([first_ns, *(phases[0].start_ns for phases in timelines if phases)])
+            if not done % _ACCOUNTS_A_TURN:
+                await turns.step()
+        return first_ns
+
+    def _set(self, partition: Partition, call: HorizonsSet) -> None:
+        """Write a record, unless the partition has it, or may not have it yet. The answer tells which."""
+        rules, now_ns = partition.judged.rules, self._store.clock.now_ns()
+        wanted, before = (
+            call.horizons.later(rules.horizons),
+            rules.horizons if call.deletes else rules.announced,
+        )
+        allowed = horizons_by_age(self._retention, now_ns).later(before)
+        if call.deletes:
+            allowed = allowed.earlier(rules.announced if now_ns >= rules.announced_ns + NOTICE_NS else before)
+        until_ns = wanted.needed_until(before)
+        is_held = any(hold.since_ns < until_ns for hold in _holds_of(partition))
+        if wanted == before or wanted.earlier(allowed) != wanted or is_held:
+            return
+        change = DeleteMonths(wanted) if call.deletes else AnnounceHorizons(wanted)
+        self._store.control_records.append_rules(partition, change)
+        if call.deletes:
+            self._ask_checkpoint(partition.partition)
+
+
+def _holds_of(partition: Partition) -> Iterator[Hold]:
+    """Yield what a partition needs old data for, apart from open bills: the oldest of each kind."""
+    rules, fold = partition.judged.rules, partition.fold
+    if rules.version < RETENTION:
+        yield Hold(0, "a store runs an older release: finish the upgrade")
+    if rules.restored_ns >= 0:
+        yield Hold(
+            0, "the data was restored: run `tallymark cluster end-restore` once everything is sent again"
+        )
+    if fold.bills.closed.pages:
+        yield Hold(0, "the closed bills of an earlier release are still moving to files")
+    adjustments = (one for _, one in fold.corrections.adjustments.values() if one.settlement is None)
+    if (oldest := min(adjustments, key=lambda one: one.change.start_ns, default=None)) is not None:
+        month = month_name(month_number(oldest.change.end_ns - 1))
+        yield Hold(
+            oldest.change.start_ns,
+            f"the adjustment {oldest.id} of {month} is open: close the next bill, or run `tallymark bills settle`",
+        )
+    marks = fold.bills.marks
+    due = [
+        one.mark.since_ns
+        for one in (marks.of_all, *map(marks.accounts.__getitem__, marks.due_accounts))
+        if one.is_due
+    ]
+    if due:
+        # Reviews pass over the bills that an earlier deletion has sealed.
+        since_ns = max(min(due), rules.horizons.sealed_ns)
+        yield Hold(
+            since_ns,
+            f"closed bills from {month_name(month_number(since_ns))} on wait for their adjustments: "
+            "run `tallymark bills adjustments`",
+        )
+    for one in fold.corrections:
+        if one.times is not None and (not one.is_finished or len(one.due)):
+            yield Hold(one.times[0], f"the correction {one.terms.name!r} is incomplete: repeat or revert it")
+
+
+def _check_loads(partition: Partition, call: LoadsCheck) -> None:
+    fold = partition.fold
+    for slot in map(fold.schemas.slot_of, call.versions):
+        if slot >= 0:
+            since_ns = earliest_of_load(fold.bills.marks, fold.schemas, fold.rules, slot)
+            partition.judged.rules.announced.check_change(since_ns, f"the load {call.name!r}")

@@ -1,0 +1,53 @@
+"""Deletes from a fold what lies before the horizons of retention (ADR 52).
+
+Every replica does so at the offset of a `DeleteMonths` record. Files lose the deleted months later, each at its replica's pace.
+The offsets of the events that corrections have taken out stay, because an archive may have these events for longer.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from tallymark_core.layouts import Cell
+from tallymark_protocol.periods.bill_periods import month_number
+from tallymark_protocol.periods.horizons import Horizons
+from tallymark_store.fold import cell_months
+from tallymark_store.fold.bills import Bills
+from tallymark_store.fold.cells import FREE
+from tallymark_store.fold.corrections import Corrections
+from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.state import FoldState
+
+
+def cutoffs_of(horizons: Horizons, schemas: SchemaTable) -> dict[int, tuple[int, int]]:
+    """Return by slot the instants by which its deleted days and its deleted periods have ended."""
+    found = {slot: schemas.record(slot).schema for slot in range(schemas.count)}
+    return {slot: (horizons.days_ns(schema), horizons.periods_ns(schema)) for slot, schema in found.items()}
+
+
+def used_months(state: FoldState) -> list[int]:
+    """Return the UTC months in which a day or a period of some metric begins. It reads all cells in memory, and no file."""
+    cells = state.cells.array[: state.cell_rows]
+    starts = cells[cells[:, Cell.KEY] != FREE, Cell.START]
+    keys = np.flatnonzero(np.bincount(cell_months.keys_of(np.zeros_like(starts), starts))).tolist()
+    firsts = {cell_months.bounds_of(key)[1] for key in (*keys, *state.spilled.by_month())}
+    return sorted(month_number(first) for first in firsts if first > 0)
+
+
+def drop_closings(bills: Bills, month: int) -> None:
+    """Forget the closings of the months before a month."""
+    bills.closed.closings = {one: own for one, own in bills.closed.closings.items() if one >= month}
+
+
+def drop_corrections(corrections: Corrections, schemas: SchemaTable, horizons: Horizons) -> None:
+    """Forget the corrections whose events are all deleted, and that were made or reverted before the horizon."""
+
+    def kept_ns(uid: int) -> int:
+        slot = schemas.slot_of_uid(uid)
+        return horizons.start_ns if slot < 0 else horizons.periods_ns(schemas.record(slot).schema)
+
+    corrections.by_name = {
+        key: one
+        for key, one in corrections.by_name.items()
+        if max(one.created_ns, one.reverted_ns, *one.times or ()) >= min(map(kept_ns, (one.uid, *one.uids)))
+    }

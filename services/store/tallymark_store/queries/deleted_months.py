@@ -1,0 +1,67 @@
+"""Refuses reads that need cells or raw events which retention has deleted (ADR 52).
+
+A read is judged by its plan, not by its range: a period that ends after the horizon is answered, wherever it begins.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import BucketPlan
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_store.fold import Fold
+from tallymark_store.fold.late_events import earliest_of_load
+
+IntArray = npt.NDArray[np.int64]
+
+_DAYS: Final = (BucketPlan.DAYS_START, BucketPlan.DAYS_END)
+_EDGES: Final = ((BucketPlan.HEAD_START, BucketPlan.HEAD_END), (BucketPlan.TAIL_START, BucketPlan.TAIL_END))
+
+
+def periods_kept_ns(fold: Fold, slot: int) -> int:
+    """Return the instant by which the deleted periods of a slot have ended; 0: it has all."""
+    return fold.rules.horizons.periods_ns(fold.schemas.record(slot).schema)
+
+
+def check_period(fold: Fold, slot: int, end_ns: int) -> None:
+    """Refuse to read the cell of a deleted period, given its end. Raises InvalidRequestError."""
+    if end_ns <= periods_kept_ns(fold, slot):
+        raise fold.rules.horizons.deleted_error()
+
+
+def check_plan(fold: Fold, slot: int, plan: IntArray) -> None:
+    """Refuse a `bucket_plan` that needs something deleted. Raises InvalidRequestError."""
+    if (error := plan_error(fold, slot, plan)) is not None:
+        raise error
+
+
+def plan_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | None:
+    """Return the error for a plan that needs something deleted; None for any other plan."""
+    horizons, schemas = fold.rules.horizons, fold.schemas
+    if not horizons.daily_month:
+        return None
+    schema = schemas.record(slot).schema
+    days_ns, periods_ns = horizons.days_ns(schema), horizons.periods_ns(schema)
+    if earliest_of_load(fold.bills.marks, schemas, fold.rules, slot) >= days_ns:
+        return None
+    kept_ns = periods_ns if schema.aggregation.counts_distinct else schemas.day_of(slot, days_ns)[0]
+    is_period = plan[:, BucketPlan.IS_PERIOD] != 0
+    periods, others = plan[is_period, BucketPlan.PERIOD_START], plan[~is_period]
+    if periods_ns and (
+        (periods < schemas.period_of(slot, periods_ns)[0]).any()
+        or any(_begins_before(others, *edge, periods_ns) for edge in _EDGES)
+    ):
+        return horizons.deleted_error(kept_ns)
+    if periods_ns and _begins_before(others, *_DAYS, schemas.day_of(slot, periods_ns)[0]):
+        return horizons.deleted_error(kept_ns)
+    if _begins_before(others, *_DAYS, kept_ns):
+        return horizons.days_deleted_error(kept_ns)
+    return None
+
+
+def _begins_before(plan: IntArray, start: int, end: int, time_ns: int) -> bool:
+    """Return whether some range in two columns of a plan isn't empty, and begins before an instant."""
+    return bool(((plan[:, start] < plan[:, end]) & (plan[:, start] < time_ns)).any())
