@@ -259,6 +259,14 @@ async def test_recounts_of_an_open_month_make_no_review(site, visits):
     assert {view for view, *_ in visits} == {View.CLOSING}
 
 
+async def test_an_event_of_a_months_first_days_has_the_month_before_not_compared(site, visits):
+    await site.use(1, 5, 8)
+    await site.close(8)
+    await site.client.ingest(Event(1, "calls", 1, at(9, 2)))
+    await site.close(9)
+    assert {view for view, *_ in visits} == {View.CLOSING}
+
+
 async def test_accounts_that_have_left_are_not_visited(site, visits):
     client = site.client
     await client.features.create(Feature("api", [Draw("calls")]))

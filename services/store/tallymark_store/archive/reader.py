@@ -41,8 +41,11 @@ FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
 # Scans keep row groups of this size decoded: most of their time goes to Parquet's set-up of each column.
 _DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
 USES_MAX: Final = 4_096  # of files at the archive's home, until the keeper asks for them
+_BOUNDS_MAX: Final = 4_096  # results of `time_bounds` that are kept
 _CHUNK_BYTES: Final = 850  # of memory that a parsed footer takes for a column of a row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
+
+_TimeBounds = dict[tuple[int, int], tuple[int, int]]  # by range of offsets
 
 
 class FileIndex(NamedTuple):
@@ -151,6 +154,7 @@ class ArchiveReader:
         self.partition = partition
         self._disk = disk
         self._generation = Generation()
+        self._time_bounds: tuple[Manifest | None, _TimeBounds] = None, {}
         # By name, the files at home as the present manifest lists them; an earlier view may list such a file as a local one.
         self._at_home: dict[str, ArchiveFile] = {}
         self._used: collections.deque[str] = collections.deque(maxlen=USES_MAX)
@@ -163,6 +167,12 @@ class ArchiveReader:
     def view(self, manifest: Manifest) -> ArchiveView:
         """Return a view of the present manifest. Call it on the loop."""
         return ArchiveView(self, manifest, self._generation)
+
+    def time_bounds_of(self, manifest: Manifest) -> _TimeBounds:
+        """Return the results of `time_bounds` that the views of a manifest share: every query asks, and files grow with the months."""
+        if self._time_bounds[0] is not manifest:
+            self._time_bounds = manifest, {}
+        return self._time_bounds[1]
 
     def keep(self, files: Sequence[ArchiveFile]) -> None:
         """Keep files for present views, and for those taken before `switch`: the files are about to be removed.
@@ -409,13 +419,18 @@ class ArchiveView:
         self._reader = reader
         self._files = manifest.files
         self._generation = generation
+        self._time_bounds = reader.time_bounds_of(manifest)
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
         """Return half-open bounds of the event times at offsets of [first, last); None where no file has such offsets."""
-        files = self._between(first, last)
-        if not files:
-            return None
-        return min(file.min_time_ns for file in files), max(file.max_time_ns for file in files) + 1
+        key, known = (first, min(last, self.end_offset)), self._time_bounds
+        if key not in known:
+            if not (files := self._between(*key)):
+                return None
+            if len(known) >= _BOUNDS_MAX:
+                known.clear()
+            known[key] = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files) + 1
+        return known[key]
 
     def _between(self, first: int, last: int) -> list[ArchiveFile]:
         return [file for file in self._files if file.start_offset < last and file.end_offset > first]

@@ -182,6 +182,8 @@ class BillsPage:
     ) -> None:
         fold, read = self._fold, self._read
         months, layouts = self._months[account] if account in self._months else self._months_of(account)
+        if read.view is View.REVIEW and self._is_before_mark(account, layouts):
+            return
         await self._stored.load(account, [layout.bill for layout in layouts])
         own = self._adjustments_of(account, months, layouts)
         is_kept = bool(own) or read.accounts is not None
@@ -219,6 +221,18 @@ class BillsPage:
             ]
         bills += found
         adjustments += own
+
+    def _is_before_mark(self, account: int, layouts: list[Layout]) -> bool:
+        """Return whether all lines of some bills end before the change that an account is reviewed for.
+
+        A query node doesn't know the account's zone, so it also asks for the month before a change in a month's first days.
+        """
+        mark = self._fold.bills.marks.due(account)
+        if mark is None or mark.is_sealed or account in self._joined:
+            return False
+        return all(layout.bill.end_ns <= mark.since_ns for layout in layouts) and all(
+            slot.end_ns <= mark.since_ns for layout in layouts for slot in (*layout.usage, *layout.features)
+        )
 
     def _with_plans(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
         """Return a bill with its plan lines, as it has them and as they would be now."""
