@@ -56,6 +56,8 @@ x-tallymark-environment: &tallymark-environment
   TALLYMARK_PARTITION_COUNT: ${PARTITION_COUNT:-12}
   TALLYMARK_REPLICATION_FACTOR: ${REPLICATION_FACTOR:-3}
   TALLYMARK_LEASE_TTL_SECONDS: ${LEASE_TTL_SECONDS:-2}
+  # Otherwise each of the three stores would take half of the machine. See docs/guides/size-a-server.md.
+  TALLYMARK_MEMORY_BYTES: ${STORE_MEMORY_BYTES:-2147483648}
   TALLYMARK_TELEMETRY: 0.0.0.0:9100
   TALLYMARK_GRPC: 0.0.0.0:9101
 

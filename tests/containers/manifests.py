@@ -9,7 +9,8 @@ from engine import ROOT
 
 KUBECTL = ROOT / ".tools" / "kubectl" / "bin" / "kubectl"
 FOLDER = ROOT / "deploy" / "kubernetes"
-PAGE = (ROOT / "docs/guides/kubernetes.md").read_text(encoding="utf-8")
+_PAGES = ("docs/guides/kubernetes.md", "docs/reference/kubernetes.md")
+PAGE = "".join((ROOT / name).read_text(encoding="utf-8") for name in _PAGES)
 
 
 class Manifests:

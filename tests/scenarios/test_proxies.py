@@ -1,4 +1,4 @@
-"""The API behind real proxies: nginx as the guide on securing a server sets it up and with its defaults, and haproxy."""
+"""The API behind real proxies: nginx as the manual sets it up and with its defaults, and haproxy."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ from tallymark_node.main import cli
 pytestmark = pytest.mark.long
 
 NAME = "usage.example.com"
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/secure.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/reference/access.md"
 TEMPORARY = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
 
 

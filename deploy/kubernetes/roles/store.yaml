@@ -31,7 +31,8 @@ spec:
             # Empty where Kubernetes doesn't copy the node's zone to its pods.
             - name: TALLYMARK_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-          # A store takes half of its limit for totals and ids. Without a limit on the processor no lease is throttled away.
+          # A store takes half of its limit for its state: see docs/guides/size-a-server.md.
+          # Without a limit on the processor no lease is throttled away.
           resources:
             requests: {cpu: "1", memory: 4Gi}
             limits: {memory: 4Gi}
