@@ -1,0 +1,42 @@
+"""The JavaScript client keeps what a store refuses for want of memory."""
+
+import json
+
+import pytest
+
+from tallymark import AggType, Allowance, AsyncClient, DimensionFilter, Draw, Event, Feature, MetricSchema
+
+from .conftest import ADMIN
+from .javascript import PACKAGE, run
+
+pytestmark = pytest.mark.long
+
+PROGRAM = """
+const { Client } = await import(process.env.CLIENT);
+const refused = [];
+const onRefused = ({ code, isKept }) => refused.push([code, isKept]);
+const client = new Client(process.env.URL, { key: process.env.KEY, outbox: "outbox", onRefused });
+for (const account of ["newco", "acme"]) client.track({ account, metric: "tokens", value: 5 });
+await client.flush();
+const job = await client.reserve("acme", "ai", 10, (held) => held, { properties: { member: "new" } });
+job.use({ tokens: 7 }); // after the block, so nobody waits for this settlement
+await client.close();
+console.log(JSON.stringify(refused));
+"""
+
+
+async def test_events_and_settlements_are_kept(node, address, tmp_path_factory):
+    """The existing account's event is stored."""
+    async with AsyncClient(node.address, key=ADMIN) as client:
+        member = [DimensionFilter(key="member")]
+        await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM, filters=member))
+        await client.features.create(Feature("ai", [Draw("tokens")], Allowance(100)))
+        await client.ingest(Event("acme", "tokens", 1))
+        assert (await client.entitlement("acme", "ai")).left == 99
+        node._store.capacity.limit_bytes = 1
+        await node._store.capacity.check()
+        environment = {"CLIENT": str(PACKAGE / "src/index.js"), "URL": address, "KEY": ADMIN}
+        folder = tmp_path_factory.mktemp("application")
+        output = await run("node", "--input-type=module", "-e", PROGRAM, cwd=folder, **environment)
+        assert json.loads(output.splitlines()[-1]) == [["memory_full", True]] * 2
+        assert (await client.entitlement("acme", "ai")).used == 6
