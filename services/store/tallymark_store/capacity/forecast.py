@@ -6,6 +6,7 @@ month's state leaves memory. Medians ignore a step, and comparing each month wit
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import math
 import statistics
@@ -50,15 +51,21 @@ def _weekly_slope(series: Series) -> float | None:
         return None
     count = max(sum(day > series[-1][0] - _WEEK_DAYS + 0.5 for day, _ in series), _INTERVALS_MIN)
     pairs = itertools.pairwise(series[-count - 1 :])
-    return statistics.median_low((after - before) / (end - start) for (start, before), (end, after) in pairs)
+    slopes = sorted(
+        ((after - before) / max(end - start, 1), end - start) for (start, before), (end, after) in pairs
+    )
+    # Samples may lie hours or weeks apart, so a slope must have half of the intervals, and half of the time.
+    elapsed = list(itertools.accumulate(days for _, days in slopes))
+    return slopes[min((len(slopes) - 1) // 2, bisect.bisect_left(elapsed, elapsed[-1] / 2))][0]
 
 
 def _monthly_slopes(series: Series, months: int) -> list[float]:
     """Return the daily growth from each month's lowest size to the next one's, for the last months."""
     lows = []
     for back in range(months + 1):
-        earlier = _until(series, series[-1][0] - back * MONTH_DAYS)
-        lows.append(min(size for day, size in earlier if day > earlier[-1][0] - MONTH_DAYS))
+        end = series[-1][0] - back * MONTH_DAYS
+        first = max(len(_until(series, end - MONTH_DAYS)) - 1, 0)  # its size holds at the month's start
+        lows.append(min(size for _, size in _until(series, end)[first:]))
     return [(later - before) / MONTH_DAYS for later, before in itertools.pairwise(lows)]
 
 

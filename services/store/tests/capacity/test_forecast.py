@@ -50,6 +50,16 @@ def test_growth_in_monthly_steps_is_found():
     assert set(growths(lambda day: 100 * day, 400, step=31)) == {100}
 
 
+def test_a_test_clock_that_stops_around_each_midnight_of_the_month():
+    """A month's usage arrives within two hours, between two samples."""
+    series = [(0.0, 0)]
+    for month in range(1, 13):
+        end = (dt.date(2027 + month // 12, month % 12 + 1, 1) - dt.date(2027, 1, 1)).days
+        series += [(end - 1 / 24, 3_100 * (month - 1)), (end + 1 / 24, 3_100 * month)]
+        assert month < 2 or daily_growth(series) <= 100
+        assert month < 5 or daily_growth(series) == 100
+
+
 def test_new_growth_is_found_within_a_week():
     """It doesn't wait for the months to show it, also on top of a sawtooth."""
     found = growths(lambda day: tooth(day) + 9_000 * max(day - 160, 0), 166)
