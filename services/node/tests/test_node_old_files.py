@@ -1,0 +1,87 @@
+"""An only replica finds damage in old files, goes on serving, and is mended with a file from a backup."""
+
+import asyncio
+import contextlib
+import random
+import shutil
+
+import pytest
+
+from tallymark import AggType, AsyncClient, Event, MetricSchema, PeriodType, TallymarkError
+from tallymark_node import dev
+from tallymark_node.backup.writer import Taker
+from tallymark_node.config import Settings
+from tallymark_runtime.coordinator.remote import RemoteCoordinator
+from tallymark_runtime.object_stores.targets import FolderTarget
+
+pytestmark = pytest.mark.ci
+
+
+@contextlib.asynccontextmanager
+async def running(folder):
+    settings = Settings(port=0, data_dir=str(folder), partition_count=1, test_clock="2027-10-10")
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        yield node, client
+
+
+async def fill(node, client, backups):
+    """Close January and February, drop the log's beginning, and take a backup."""
+    store = node._store.store
+    await client.metrics.create(
+        MetricSchema(code="calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+    )
+    for month in (1, 2):
+        assert (await client.ingest(Event("acme", "calls", month, f"2027-{month:02}-05T00:00:00Z"))).ok
+        await client.close_bills(f"2027-{month:02}")
+    while not store.partitions[0].index.log_start:
+        store.wal.leave_segment()
+        await client.ingest(Event("acme", "calls", 10))
+        await node._store.archiver.take_all()
+        await node._store.checkpointer.take()
+    coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
+    try:
+        await Taker(FolderTarget(backups), coordinator, random.Random(1)).take(store.clock.now_ns())
+    finally:
+        await coordinator.close()
+
+
+def damage(path, position):
+    data = bytearray(path.read_bytes())
+    data[position] ^= 1
+    path.write_bytes(data)
+
+
+async def total_of(client, month):
+    (line,) = (await client.bill("acme", month)).usage
+    return line.total
+
+
+async def warnings_of(node):
+    await node._store.verifier.verify_all()
+    return list(node._store.store.partitions[0].damaged_files.values())
+
+
+@pytest.mark.parametrize("pattern", ["checkpoints/*/month-2027-01-*", "archive/*/events-*"])
+async def test_a_damaged_old_file_is_reported_and_replaced_from_a_backup(tmp_path, pattern):
+    data, backups = tmp_path / "data", tmp_path / "backups"
+    async with running(data) as (node, client):
+        await fill(node, client, backups)
+        assert await warnings_of(node) == []
+    file = min((data / "store").glob(pattern))
+    await asyncio.to_thread(damage, file, 80)
+
+    async with running(data) as (node, client):
+        (warning,) = await warnings_of(node)
+        assert file.name in warning
+        assert "backup" in warning
+        if file.name.startswith("month"):
+            with pytest.raises(TallymarkError, match="2027-01, is damaged"):
+                await total_of(client, "2027-01")
+        assert await total_of(client, "2027-02") == 2
+        assert (await client.ingest(Event("acme", "calls", 10))).ok
+
+    (copy,) = backups.rglob(f"*{file.name}")
+    shutil.copyfile(copy, file)
+    async with running(data) as (node, client):
+        assert await warnings_of(node) == []
+        assert await total_of(client, "2027-01") == 1
