@@ -89,6 +89,7 @@ def test_the_later_source_wins(write: Any) -> None:
             "unimeter_address must be .*'meter.example' is not an address",
         ),
         (f'unimeter_address = "{"m" * 20}:7001"', "unimeter_address must be at most 23 bytes"),
+        ("retain_months = 12", "retain_months must be 0 .* or 13 to 600"),
         ("memory_bytes = -2", "memory_bytes must be -1"),
         ("archive_interval_seconds = 0.0", "archive_interval_seconds must be"),
     ],

@@ -8,6 +8,7 @@ import json
 import shutil
 from pathlib import Path
 
+import aiohttp
 import pytest
 from tests.integration.test_clock_stories import endpoint
 
@@ -341,6 +342,32 @@ async def test_every_change_of_a_sealed_month_is_refused(site: Site) -> None:
     ]
 
 
+async def test_old_subscriptions_grants_and_accounts_go_on_changing(
+    business: Path, tmp_path: Path, site: Site
+) -> None:
+    async def changed(client) -> list:
+        await client.plans.create(Plan("max", {"api": Allowance(9_000, every="year", limit="soft")}))
+        await client.change_subscription("globex", "pro", overrides={"api": Allowance(50, limit="soft")})
+        await client.subscribe("initech", "max", term="year", when=at(2028, 4, 10))
+        await client.cancel("acme", when="month_end")
+        await client.change_grant("acme", "credits", "pack", amount=9_000)
+        await client.grant("acme", "credits", 500, id="goodwill", starts_at=at(2028, 3, 15))
+        await client.accounts.separate("branch")
+        await client.accounts.set_billing("branch", day=25, time_zone="Asia/Tokyo")
+        await client.accounts.join("globex", into="initech")
+        await use(client, 17)
+        await client.accounts.erase("branch")
+        found = [await client.entitlements(account) for account in ("acme", "globex", "initech")]
+        adjustments = await client.adjustments.list("tallymark.plans")
+        return [{code: one.left for code, one in own.items()} for own in found] + [len(adjustments)]
+
+    found = await changed(site.client)
+    await site.__aexit__()
+    async with site_of(business, tmp_path / "twin") as twin:
+        await twin.client.advance_clock(days=2)
+        assert found == await changed(twin.client)
+
+
 async def test_a_correction_and_its_revert_end_when_their_month_is_sealed(site: Site) -> None:
     for number in (17, 18):
         await use(site.client, number)
@@ -463,6 +490,11 @@ async def test_tools_that_look_at_all_time_go_on(site: Site, tmp_path: Path) -> 
         await command(*server, "ingest", file, "--metric", "mails", "--yes", *options)
     await site.client.loads.apply("mails", "may")
     assert (await site.client.query("globex", "mails", month(2028, 5))).total == 10
+    async with aiohttp.ClientSession(f"http://{site.node.api_address}") as http:
+        for path in ("/v1/usage?metric=calls&period=all", "/v1/export?period=2027-03"):
+            answer = await (await http.get(path)).json()
+            assert (answer["status"], answer["code"]) == (400, "events_dropped")
+            assert "(retain_months)" in answer["detail"]
     definitions.write_text("")
     assert "it has the usage of" in await command(*server, "definitions", "apply", "--check", definitions)
     assert "retain_months" in await command(*server, "bills", "export", "2027-03", status=2)

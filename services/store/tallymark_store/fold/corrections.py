@@ -181,8 +181,9 @@ class Corrections(msgspec.Struct, dict=True):
         return found
 
     def encoded(self) -> bytes:
-        """Return the state for a checkpoint and a digest; nothing where there is no correction."""
-        return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if self.by_name or self.adjustments else b""
+        """Return the state for a checkpoint and a digest; nothing where no correction has left anything."""
+        has_state = self.by_name or self.adjustments or self.refunded or len(self.out)
+        return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if has_state else b""
 
     @classmethod
     def decoded(cls, data: bytes) -> Corrections:
