@@ -134,12 +134,15 @@ class _Sink(io.RawIOBase):
 
 
 class _Source(io.RawIOBase):
-    """A file of a disk port that pyarrow can read from. It is closed with its last reference."""
+    """A file of a disk port that pyarrow can read from. It is open only during a read: a merge reads many files at once."""
 
-    def __init__(self, file: File) -> None:
+    def __init__(self, disk: Disk, name: str) -> None:
         super().__init__()
-        self._file = file
+        self._disk = disk
+        self._name = name
         self._position = 0
+        with contextlib.closing(disk.open(name)) as file:
+            self._size = file.size()
 
     def readable(self) -> bool:
         return True
@@ -151,18 +154,15 @@ class _Source(io.RawIOBase):
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._file.size()}[whence]
+        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}[whence]
         self._position = start + offset
         return self._position
 
     def read(self, size: int = -1) -> Any:
-        data = self._file.read(self._position, self._file.size() if size < 0 else size)
+        with contextlib.closing(self._disk.open(self._name)) as file:
+            data = file.read(self._position, self._size if size < 0 else size)
         self._position += len(data)
         return data.data
-
-    def close(self) -> None:
-        self._file.close()
-        super().close()
 
 
 class FileWriter:
@@ -269,8 +269,8 @@ def write_file(
 
 
 def open_file(disk: Disk, name: str) -> pq.ParquetFile:
-    """Open a file for reading, a column of a row group at a time. Raises DiskError, as do reads from it."""
-    return pq.ParquetFile(pa.PythonFile(_Source(disk.open(name)), mode="r"), pre_buffer=False)
+    """Open a file for reading, a column of a row group at a time. It must keep its name. Raises DiskError, as do reads from it."""
+    return pq.ParquetFile(pa.PythonFile(_Source(disk, name), mode="r"), pre_buffer=False)
 
 
 def checksum(disk: Disk, name: str) -> tuple[int, int]:
