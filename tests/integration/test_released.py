@@ -14,8 +14,11 @@ from server import PARTITIONS, Server
 from write_released import FIRST
 
 from tallymark import AsyncClient, Event
+from tallymark_node import dev
+from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_store.ledger import shedding
 
 pytestmark = pytest.mark.ci
 
@@ -108,6 +111,43 @@ async def test_late_events_and_reverts_change_released_data_by_their_own_amounts
             assert await state() == (1_237, 237)
     finally:
         await server.stop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["d7f39b5", "format-12"])
+async def test_released_data_sheds_the_ledgers_months_and_a_move_keeps_them(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def used(address: str, late: int = 0) -> int:
+        async with AsyncClient([address]) as client:
+            if late:
+                assert (await client.ingest(Event(account, metric, late, FIRST + dt.timedelta(days=25)))).ok
+            bills = client.bills((FIRST, FIRST + dt.timedelta(days=400)), account=account)
+            lines = [line.used async for bill in bills for line in bill.features if bill.state != "closed"]
+            adjusted = await net_adjustments(client)
+            return sum(lines) + sum(total for key, total in adjusted.items() if key[1:2] == (metric,))
+
+    account, metric = (9, "jobs") if name == "d7f39b5" else (12, "tokens")
+    server = await started(name, tmp_path)
+    try:
+        before = await used(server.address)
+        await server.stop()
+        monkeypatch.setattr(shedding, "SHED_AGE_NS", 0)
+        async with dev.running(Settings(port=0, data_dir=str(server.data))) as node:
+            for partition in node._store.store.partitions.values():
+                await node._store.recounts.shed(partition)
+            assert any(one.judged.ledger.shed.latest_ns for one in node._store.store.partitions.values())
+        await server.start()
+        await check_answers(name, server)
+        await move(tmp_path / "moved", 16, "--server", server.address)
+        assert await server.ended() == 0
+        server.data = tmp_path / "moved"
+        await server.start()
+        await check_answers(name, server)
+        assert await used(server.address, late=30) == before + 30
+    finally:
+        await server.stop()
+    assert "nothing is wrong" in CliRunner().invoke(cli, ["verify", "--data-dir", str(server.data)]).output
 
 
 async def net_adjustments(client: AsyncClient) -> dict[tuple, int]:

@@ -368,6 +368,7 @@ def test_the_judge_knows_which_grants_would_need_the_raw_events_of_shed_months()
     assert [run.ledger.needs_raw_events(0, 0, one) for one in instants] == [False, False, True, False]
 
 
+@pytest.mark.ci
 def test_pages_of_months_lose_no_account_while_months_are_shed():
     run = History(1, Allowance(100), sheds=True)
     run.store(*(Event(account, "tokens", 1) for account in range(300)))
