@@ -84,13 +84,22 @@ class History(RecountedRun):
         self.write(Recount(3, [found.recount]))
         return found
 
+    @property
+    def opened_ns(self):
+        """Neither a measurement nor a billing day reaches into an opening balance."""
+        beginning = self.ledger.versions.beginnings[0]
+        return beginning.append_ns * beginning.has_opening
+
     def measured(self, account):
-        beginning, since_ns = (
-            self.ledger.versions.beginnings[0],
-            self.ledger.shed.of(account, 0).point.time_ns,
-        )
-        since_ns = max(since_ns, beginning.append_ns * beginning.has_opening)
+        since_ns = max(self.ledger.shed.of(account, 0).point.time_ns, self.opened_ns)
         return [row for row in super().measured(account) if row.start_ns >= since_ns]
+
+    def send(self, account, value, time_ns=None):
+        self.recounts = False  # until the stand-in for the raw events has the event
+        copy = super().send(account, value, time_ns)
+        self.recounts = True
+        self.recount()
+        return copy
 
     def shed(self):
         last_month = month_number(self.now) - 1
@@ -120,7 +129,7 @@ class History(RecountedRun):
                 changes = schedule.cancel(call, record)
             else:
                 changes = schedule.pause(call, record)
-            billing, from_ns = None, self.now - self.rng.choice((0, 0, 50 * DAY))
+            billing, from_ns = None, max(self.now - self.rng.choice((0, 0, 50 * DAY)), self.opened_ns)
             if not self.ledger.billings.rows_of(call.account_id):
                 billing = SetBilling(call.account_id, from_ns, day_of_month(from_ns), UTC, self.now)
             if found := schedule.changes(changes):
@@ -174,7 +183,7 @@ class History(RecountedRun):
 
     def bill_anew(self, account):
         billings = self.ledger.billings.months_of(account).billings
-        start_ns = self.now - self.rng.choice((0, 0, 80 * DAY)) * (not billings)
+        start_ns = max(self.now - self.rng.choice((0, 0, 80 * DAY)) * (not billings), self.opened_ns)
         zone = self.rng.choice((UTC, AUCKLAND))
         self.now += 1_000
         self.write(SetBilling(account, next_microsecond(start_ns), day_of_month(start_ns), zone, self.now))
@@ -189,12 +198,12 @@ class History(RecountedRun):
         self.store(reserve_event(account, "api", 40, 86_400, id=name))
         self.wait(22 * HOUR)
         self.shed()
+        self.used.append((account, value, self.now))
         self.store(
             settlement_event(account, "api", "x", id=name + " used"),
             Event(account, "tokens", value),
             end_event(account, "api", name, id=name + " ends"),
         )
-        self.used.append((account, value, self.now))
 
     def store(self, *events, takes=False):
         verdict = Run.store(self, *events, takes=takes)
