@@ -88,7 +88,7 @@ static uint64_t evict(const totals *state) {
     tm_cell *records = room(records_max, sizeof *records);
     tm_unit *units = room(cells, sizeof *units);
     int64_t *set_units = room(cells, sizeof *set_units), *entry_rows = room(2 * records_max, sizeof *entry_rows);
-    const tm_cut all = {INT64_MAX, INT64_MAX, INT64_MAX};
+    const tm_cut all = {.log_time = INT64_MAX, .over = INT64_MAX, .open = INT64_MAX};
     int64_t counts[2] = {0, 0};
     must(tm_collect_units(fold, &state->schemas, 0, cells, &all, records, records_max, units, cells, records_max, sizes,
              cells, set_units, counts) == cells);
