@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Awaitable, Hashable
 
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import (
@@ -37,16 +37,15 @@ from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NAME_CALLS, NameCalls
 from tallymark_store.calls.partition_reads import READS
-from tallymark_store.calls.reads import ReadCalls, refuse_damaged
+from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.retention import RetentionCalls
 from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.month_files import MonthFileDamagedError
 from tallymark_store.replicas.backups import Backups
-from tallymark_store.wal import DamagedError
+from tallymark_store.replicas.damage import refusing_damage
 
 
 class Calls:
@@ -111,15 +110,15 @@ class Calls:
         if isinstance(call, READS):
             return await self.reads.answer(call)
         if isinstance(call, StoreLevel):
-            return await self._single_changes.set_level(call)
+            return await self._reading_files(self._single_changes.set_level(call))
         if isinstance(call, StoreVoid):
-            return await self._single_changes.void(call)
+            return await self._reading_files(self._single_changes.void(call))
         if isinstance(call, NAME_CALLS):
             return await self._names.answer(call)
         if isinstance(call, StoreErasureCall):
             return await self.erasures.answer(call)
         if isinstance(call, StoreTail):
-            return await self._tail(call, caller)
+            return await self._reading_files(self._store.tail.answer(call, caller))
         if isinstance(call, StoreSources):
             await self._sources.wait_revision(call.revision)
             await self._store.features.wait_revision(call.features)
@@ -127,7 +126,7 @@ class Calls:
         if isinstance(call, StoreMetric):
             return await self._commit_metrics(call)
         if isinstance(call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps):
-            return await self._entitlements.answer(call)
+            return await self._reading_files(self._entitlements.answer(call))
         if isinstance(call, StoreShares):
             return self._entitlements.ended_shares(call)
         if isinstance(call, StoreBills):
@@ -137,7 +136,7 @@ class Calls:
         if isinstance(call, StoreWithdraw):
             return await self._withdrawals.answer(call)
         if isinstance(call, StoreCorrections):
-            return await self._correction(call)
+            return await self._reading_files(self._corrections.answer(call))
         if isinstance(call, StoreStatus):
             return await self._status.status()
         if isinstance(call, StoreDigest):
@@ -173,19 +172,7 @@ class Calls:
         await store.wait_committed(partition, partition.log_end, generation)
         return SourcesKnown(store.catalog.revision, first, source)
 
-    async def _correction(self, call: StoreCorrections) -> Message:
-        try:
-            return await self._corrections.answer(call)
-        except MonthFileDamagedError as error:
-            if (partition := self._store.partitions.get(error.partition)) is not None:
-                refuse_damaged(self._store, partition, error)
-            raise
-
-    async def _tail(self, call: StoreTail, caller: Hashable) -> Message:
-        try:
-            return await self._store.tail.answer(call, caller)
-        except DamagedError as error:
-            partition = self._store.partitions.get(error.partition)
-            if partition is not None:
-                refuse_damaged(self._store, partition, error)
-            raise
+    async def _reading_files(self, answer: Awaitable[Message]) -> Message:
+        """Return the answer of a handler that may find damage."""
+        with refusing_damage(self._store):
+            return await answer

@@ -30,7 +30,7 @@ from tallymark_store.calls.partition_reads import PartitionReads, Read
 from tallymark_store.calls.spilled_reads import check_cells
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
+from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import DamagedError
 from tallymark_store.wal.errors import WouldWaitError
@@ -187,18 +187,3 @@ class ReadCalls:
         """Return how long this copy has heard of no leader; -1: it never has."""
         heard_ns = self._store.replicating.heard_ns.get(number)
         return -1 if heard_ns is None else (self._clock.monotonic_ns() - heard_ns) // 1_000_000
-
-
-def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> None:
-    """Refuse a copy in which a read has found damage. The other copies bring it back, or it is mended from its log.
-
-    Raises:
-        UnavailableError: it is being mended; the caller may ask again.
-    """
-    replica = store.replicas.get(partition.partition)
-    if isinstance(error, ArchiveDamagedError) and (replica is None or len(replica.membership.members) == 1):
-        return  # no other copy has the lost raw events, and the totals are right
-    store.refuse(partition, error)
-    found = partition.error
-    if found is not None and found.code == ErrorCode.PARTITION_UNAVAILABLE:
-        raise UnavailableError(found.message, retriable=found.retriable) from error

@@ -10,7 +10,6 @@ import msgspec
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest
 from tallymark_runtime.cluster.assignments import NO_LEADER
-from tallymark_store.calls.reads import refuse_damaged
 from tallymark_store.capacity.watch import CapacityWatch
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.pins import Pins
@@ -20,6 +19,7 @@ from tallymark_store.engine.store import Store
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.rules import EndRestore
 from tallymark_store.partition.partition import Partition, joined_digest
+from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import DamagedError
 

@@ -22,6 +22,8 @@ from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
 from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.damage import are_raw_events_lost, refusing_damage
+from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +76,8 @@ class LedgerRecounts:
             await asyncio.sleep(_SHED_POLL_S)
             for number, partition in sorted(self._store.partitions.items()):
                 try:
-                    await self.shed(partition)
+                    with refusing_damage(self._store):
+                        await self.shed(partition)
                 except TallymarkError as error:  # no room, no leadership, or damage
                     _log.info(
                         "partition %d: shedding the ledger's ended months is delayed: %s", number, error
@@ -174,14 +177,15 @@ class LedgerRecounts:
 
     async def _recount(self, partition: Partition, chains: Sequence[Chain]) -> None:
         lock = self._measuring[partition.partition]
-        unmeasured = await self._in_turns(partition, chains)
-        while unmeasured:
-            has_waited = lock.locked()
-            async with lock:
-                if has_waited:
-                    unmeasured = await self._in_turns(partition, list(unmeasured))
-                if unmeasured:
-                    unmeasured = await self._measure(partition, unmeasured)
+        with refusing_damage(self._store):
+            unmeasured = await self._in_turns(partition, chains)
+            while unmeasured:
+                has_waited = lock.locked()
+                async with lock:
+                    if has_waited:
+                        unmeasured = await self._in_turns(partition, list(unmeasured))
+                    if unmeasured:
+                        unmeasured = await self._measure(partition, unmeasured)
 
     async def _measure(self, partition: Partition, unmeasured: Mapping[Chain, Period]) -> dict[Chain, Period]:
         """Measure and recount the accounts of one feature. Return the accounts that have yet to be measured."""
@@ -208,7 +212,9 @@ class LedgerRecounts:
         try:
             measured = await measurement.run()
         except (InvalidRequestError, UnavailableError) as error:
-            if error.retriable:
+            if error.retriable or (
+                isinstance(error, DamagedError) and not are_raw_events_lost(self._store, error)
+            ):
                 raise
             if len(times) > 1:  # the raw events of some accounts may be there
                 for half in (chains[::2], chains[1::2]):

@@ -347,7 +347,7 @@ class Folding:
 
         Raises:
             DamagedError: a record on the way there, or a file of totals that it needs, is damaged.
-            UnavailableError: the copy was discarded meanwhile.
+            UnavailableError: the copy was discarded meanwhile, or will be restored.
         """
         target = partition.high_watermark
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
@@ -366,8 +366,9 @@ class Folding:
                         f"partition {partition.partition} can't be folded from offset {partition.applied} on",
                         partition=partition.partition,
                     )
-                if error.code == ErrorCode.PARTITION_UNAVAILABLE:  # the totals are being counted again
-                    raise UnavailableError(error.message, retriable=error.retriable)
+                # The totals are being counted again, or another replica takes over.
+                if error.code in {ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.NOT_LEADER}:
+                    raise UnavailableError(error.message, code=error.code, retriable=error.retriable)
                 raise DamagedError(error.message, partition=partition.partition)
             if self._clock.monotonic_ns() > deadline:
                 await asyncio.sleep(0)

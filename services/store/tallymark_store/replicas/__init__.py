@@ -2,6 +2,7 @@
 
     hosted               creates, resets and removes replicas
     placement            which partitions this store should host
+    damage               refuses a replica in which a read has found damage
     loans                pins a partition's files while another store or a backup reads them
     backups              the store's side of `tallymark cluster backup`
     packed_records       the format of log records in a backup

@@ -37,7 +37,7 @@ from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.bills.shedding import BillShedding
 from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.calls.reads import ReadCalls, refuse_damaged
+from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
 from tallymark_store.corrections.awaited_lines import final_lines
 from tallymark_store.corrections.calls import CorrectionCalls
@@ -48,6 +48,7 @@ from tallymark_store.fold.bill_pages import page_of
 from tallymark_store.fold.correction_steps import ClosedPage
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.wal import DamagedError
 
 _PAGE_BILLS: Final = 200  # of a page of closed bills, which the fold takes in at once
