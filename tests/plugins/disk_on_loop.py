@@ -41,6 +41,7 @@ _DISK_METHODS: Final = ("list", "create", "open", "rename", "remove", "sync_dir"
 _FILE_METHODS: Final = ("size", "write", "write_sync", "sync", "truncate", "read", "map", "close")
 _WRAPPERS: Final = frozenset({*_DISK_METHODS, *_FILE_METHODS, "watched"})
 _LOOPS: Final = ("asyncio.", "uvloop", "tests.sim.world.loop")
+_SIMULATED_THREAD: Final = "_executed"  # does the work of `asyncio.to_thread` in the simulator
 
 calls_on_loop: list[str] = []
 """The forbidden calls of the present test."""
@@ -60,7 +61,7 @@ def _place_of(frame: FrameType | None) -> str:
                 return ""
             names.append(name)
             is_on_loop |= bool(code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR))
-        elif module.startswith(_LOOPS):
+        elif module.startswith(_LOOPS) and code.co_name != _SIMULATED_THREAD:
             is_on_loop = True
             break
         elif module != "contextlib" and code.co_name not in _WRAPPERS:

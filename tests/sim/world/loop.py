@@ -333,7 +333,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         if isinstance(error, Crash) and not self.is_alive:
             return
         # Report the error now; asyncio would report it when the task is collected, if at all.
-        if isinstance(error, Exception) and not isinstance(error, _HANDLED):
+        if is_defect(error):
             self._on_error("a task failed", error)
 
     async def _executed(self, call: Callable[..., Any], args: tuple[Any, ...]) -> Any:
@@ -359,3 +359,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
 
 # Errors that callers handle. Any other one is a defect.
 _HANDLED = (TallymarkError, DiskError, ArchiveError, HomeError, TimeoutError)
+
+
+def is_defect(error: BaseException | None) -> bool:
+    """Return whether an error is one that no caller handles."""
+    return isinstance(error, Exception) and not isinstance(error, _HANDLED)

@@ -1,0 +1,146 @@
+"""Faults that hit while months move to files, beside those that come at any time."""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final
+
+from tallymark_store.checkpoints import checkpoint
+
+from ..world.faults import Faults
+from ..world.process import Process
+
+_FILE_KINDS: Final = {
+    checkpoint.MONTH: "month_files",
+    checkpoint.TEXTS: "text_files",
+    checkpoint.CELLS: "cell_files",
+    checkpoint.ALERTS: "alert_files",
+    checkpoint.INCOMING: "snapshot_files",
+}
+_OLD_FILES: Final = (checkpoint.MONTH, checkpoint.TEXTS, checkpoint.CELLS)
+_STRUCK_WORK: Final = (*_FILE_KINDS.values(), "month_files_installed", "starting_points")
+_FAULTS: Final = (
+    "power", "kill", "kill_in_write", "kill_all", "stop", "isolate", "end_lease", "sync_error", "full_disk",
+)  # fmt: skip
+_DAMAGE: Final = ("wipe", "rot", "rot_file", "rot_file")
+
+
+def draw_kinds(rng: random.Random, *, has_replicas: bool) -> tuple[str, ...]:
+    """Return the kinds of a run's faults that come at any time."""
+    return (*rng.sample(_FAULTS, 3), *(rng.sample(_DAMAGE, 2) if has_replicas else ()))
+
+
+class MonthFaults(Faults):
+    """Has two more kinds, `full_disk` and `rot_file`, and strikes stores in the middle of their work on months.
+
+    Attributes:
+        strikes: by kind of work, how many more of its steps pass before a fault.
+        work: counts the steps of each kind.
+    """
+
+    def __init__(
+        self, simulation: Any, rng: random.Random, kinds: tuple[str, ...], work: Counter[str]
+    ) -> None:
+        super().__init__(simulation, rng, kinds=kinds, is_destructive=False)
+        self.strikes: dict[str, int] = {}
+        self.work = work
+        self._rotten: list[tuple[Process, str, object]] = []  # with the path and the inode
+        for process in simulation.processes.values():
+            process.on_name = self._on_name
+
+    def draw_strikes(self) -> None:
+        """Choose the work that faults strike in a round. Deletions are rare, so they are chosen more often."""
+        shares = dict.fromkeys(_STRUCK_WORK, 0.12) | {"deletions": 0.5}
+        self.strikes = {
+            kind: self._rng.randrange(4) for kind, share in shares.items() if self._rng.random() < share
+        }
+
+    def _on_name(self, process: Process, name: str, former: str) -> None:
+        if former.startswith(checkpoint.INCOMING) and name.startswith(checkpoint.MONTH):
+            self.on_work("month_files_installed", process)
+        for prefix, kind in _FILE_KINDS.items():
+            if name.startswith(prefix) and not former:
+                self.on_work(kind, process, name)
+
+    def on_work(self, kind: str, process: Process | None = None, name: str = "") -> None:
+        """Take notice that a store begins a step, perhaps of writing a file. By default it is the store that runs."""
+        self.work[kind] += 1
+        if process is None:
+            running = (
+                one for one in self._s.processes.values() if one.is_up and one.loop is self._s.world.running
+            )
+            process = next(running, None)
+        if process is not None and kind in self.strikes:
+            self.strikes[kind] -= 1
+            if self.strikes[kind] < 0:
+                del self.strikes[kind]
+                self.work[f"struck_in_{kind}"] += 1
+                self._strike(process, kind, name)
+
+    def _strike(self, process: Process, work: str, name: str) -> None:
+        rng = self._rng
+        kind = rng.choice(
+            ("power", "power", "kill", "full_disk", "end_lease", *["disk_error"] * 2 * bool(name))
+        )
+        self._s.trace("faults", "%s strikes %s in %s %s", kind, process, work, name)
+        if kind == "power":
+            process.gate.changes_left = rng.randint(0, 12)
+            self._later(100, 1_500, self._s.restart, process)
+        elif kind == "kill":
+            self._later(0, 3, self._end, process)
+        elif kind == "full_disk":
+            self._fill(process)
+        elif kind == "disk_error":
+            operation = rng.choice(("create", "write", "sync", "map"))
+            process.disk.fail_next(operation, name=name, number=errno.EIO)
+        elif process.coordinator is not None and process.coordinator.leases:
+            self._s.etcd.end_lease(process.coordinator.leases[-1])
+
+    def _end(self, process: Process) -> None:
+        process.crash("killed", is_power_lost=False)
+        self._later(5, 1_500, self._s.restart, process)
+
+    def _restart_later(self, process: Process) -> None:
+        self._later(5, 1_500, self._s.restart, process)  # a longer pause would skip rounds
+
+    def _fill(self, process: Process) -> None:
+        disk = process.disk
+        disk.capacity = disk._memory.used() + self._rng.choice((0, 300, 3_000))
+        self._later(100, 1_500, setattr, disk, "capacity", None)
+
+    def _full_disk(self) -> object:
+        process = self._process()
+        if process is None:
+            return False
+        self._s.trace("faults", "the disk of %s is full", process)
+        return self._fill(process)
+
+    def _rot_file(self) -> object:
+        process = self._process()
+        if process is None or not self.may_damage(process):
+            return False
+        files = process.disk._memory.names
+        paths = [
+            path
+            for path, inode in sorted(files.items())
+            if path.rpartition("/")[2].startswith(_OLD_FILES) and len(inode.data) and not inode.pending
+        ]
+        if not paths:
+            return False
+        path = self._rng.choice(paths)
+        return self.rot(process, path, [self._rng.randrange(len(files[path].data))])
+
+    def rot(self, process: Process, path: str, positions: Sequence[int]) -> None:
+        """Flip a bit at some positions of a file."""
+        self._taint(process)
+        for position in positions:
+            process.disk.flip_bit(path, position, self._rng.randrange(8))
+        self._rotten.append((process, path, process.disk._memory.names[path]))
+        self._s.trace("faults", "bits rot on the disk of %s: %s at %s", process, path, positions)
+
+    def rotten_files(self) -> dict[Process, str]:
+        """Return the stores that still have a rotten file, each with the path of such a file."""
+        return {one: path for one, path, inode in self._rotten if one.disk._memory.names.get(path) is inode}
