@@ -227,6 +227,7 @@ class Moment:
     BASE_OFFSET: int
     APPEND_NS: int
     SEALING_NS: int
+    EARLIEST_NS: int
     FLOOR_OFFSET: int
     KEEP_OFFSET: int
     WORDS: int
