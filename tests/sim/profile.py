@@ -20,16 +20,19 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import msgspec
 
 from tallymark import hosts
+from tallymark_framing import write_turns
 
-from .world.loop import SimulationError
+from .world.loop import ProcessLoop, SimulationError, World
 
 ROOT = Path(__file__).resolve().parents[2]
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/simulation.py"))
 TRACE_LINES = 300  # in the report of a failure
+_COLLECTIONS_MAX = 8  # of the garbage, after a run
 IS_SANITIZED = "TALLYMARK_SANITIZED"  # set in the environment of a process that has the sanitized native core
 
 
@@ -141,11 +144,23 @@ def undisturbed() -> Iterator[None]:
                 yield
             finally:
                 hosts._process.at_exit = {}
-                gc.collect()
-                gc.collect()  # unfinished coroutines may run more code when they are closed
+                _collect_the_run()
     finally:
         logging.disable(logging.NOTSET)
         gc.unfreeze()
         sys.unraisablehook, hosts._process.at_exit = hook, at_exit
         if was_enabled:
             gc.enable()
+
+
+def _collect_the_run() -> None:
+    """Free the processes of a run. Each reserves terabytes of addresses, so a few dozen runs that stay would use up all."""
+    # Unfinished coroutines run more code when they are closed, which takes further rounds.
+    for _ in range(_COLLECTIONS_MAX):
+        # A killed server closes no connection, and its loop's turn names the connections that were read last.
+        write_turns._turns = WeakKeyDictionary(
+            {loop: turn for loop, turn in write_turns._turns.items() if not isinstance(loop, ProcessLoop)}
+        )
+        gc.collect()
+        if not any(type(one) is World for one in gc.get_objects()):
+            return
