@@ -9,6 +9,8 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.facts import Cancellation, Fact
 from tallymark_store.ledger.rules.phases import (
@@ -17,11 +19,13 @@ from tallymark_store.ledger.rules.phases import (
     PlanVersion,
     Timeline,
     Timelines,
+    phases_from,
 )
 
 _NONE: Final[Timelines] = {}
 _DECODED_MAX: Final = 2_048  # accounts whose timelines are kept decoded
 _ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
+_END_BYTES: Final = 80  # of an entry of `Subscriptions._ended_ns`
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_timelines: Final = msgspec.msgpack.Decoder(dict[str, list[Phase]]).decode
@@ -55,6 +59,8 @@ class Subscriptions:
         self._timelines: dict[int, bytes] = {}
         self._facts: dict[int, bytes] = {}
         self._decoded: dict[int, Timelines] = {}
+        # By account, since when it has no plan at all. Most accounts of an old store have left, and a closing skips them undecoded.
+        self._ended_ns: dict[int, int] = {}
         # By uncommitted records: offset, account, former timelines, former facts.
         self._replaced: list[tuple[int, int, bytes | None, bytes | None]] = []
         for offset, record in stored.plans:
@@ -62,6 +68,7 @@ class Subscriptions:
         for account, raw in stored.timelines.items():
             timelines = _decode_timelines(raw)
             self._put(self._timelines, account, timelines)
+            self._note_end(account, timelines)
             for timeline in timelines.values():
                 self._note_caps(timeline)
         for account, raw in stored.facts.items():
@@ -71,6 +78,14 @@ class Subscriptions:
         former = table.get(account)
         table[account] = encoded = _encode(by_group)
         self.memory_bytes += len(encoded) + (_ENTRY_OVERHEAD if former is None else -len(former))
+
+    def _note_end(self, account: int, timelines: Timelines) -> None:
+        lasts = [timeline[-1] for timeline in timelines.values() if timeline]
+        if lasts and not any(phase.plan for phase in lasts):
+            self.memory_bytes += 0 if account in self._ended_ns else _END_BYTES
+            self._ended_ns[account] = max(phase.start_ns for phase in lasts)
+        else:
+            self._ended_ns.pop(account, None)
 
     def _note_caps(self, phases: Timeline) -> None:
         self.capped.update(uid for phase in phases for uid, one in phase.overrides.items() if one.caps)
@@ -84,6 +99,14 @@ class Subscriptions:
                 self._decoded.clear()
             found = self._decoded[account] = _decode_timelines(encoded)
         return found
+
+    def has_plan(self, account: int, period: Period) -> bool:
+        """Return whether an account has a plan at some time of a period."""
+        return period.start_ns < self._ended_ns.get(account, TIME_END_NS) and any(
+            phase.plan and phase.start_ns < period.end_ns
+            for timeline in self.of(account).values()
+            for phase in phases_from(timeline, period.start_ns)
+        )
 
     def facts_of(self, account: int, group: str) -> Sequence[Fact]:
         """Return the facts of an account's subscriptions in a group, in the order of their calls."""
@@ -122,7 +145,9 @@ class Subscriptions:
         if change.facts:
             facts = self._all_facts(account)
             self._put(self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]})
-        self._put(self._timelines, account, {**former, group: change.applied_to(former.get(group, ()))})
+        timelines = {**former, group: change.applied_to(former.get(group, ()))}
+        self._put(self._timelines, account, timelines)
+        self._note_end(account, timelines)
         self._decoded.pop(account, None)
 
     def settle(self, end_offset: int) -> None:
@@ -134,6 +159,8 @@ class Subscriptions:
         """Take back the changes of the records from an offset on."""
         self._undo(self._timelines, self._facts, applied)
         self._decoded.clear()
+        for account in {account for offset, account, _, _ in self._replaced if offset >= applied}:
+            self._note_end(account, self.of(account))
         self._replaced = [one for one in self._replaced if one[0] < applied]
         del self.accounts[len(self._timelines) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < applied}

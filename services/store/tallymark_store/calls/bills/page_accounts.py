@@ -23,7 +23,6 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.months import users_of
-from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.partition.partition import Partition
 
 _JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself
@@ -175,16 +174,7 @@ class PageAccounts:
         turns, count = Turns(), 0
         for start in range(0, len(accounts), _EXAMINED_A_STEP):
             some = accounts[start : start + _EXAMINED_A_STEP].tolist()
-            found = [
-                account
-                for account in some
-                if account in self._found
-                or any(
-                    phase.plan and phase.start_ns < period.end_ns
-                    for timeline in subscriptions.of(account).values()
-                    for phase in phases_from(timeline, period.start_ns)
-                )
-            ]
+            found = [one for one in some if one in self._found or subscriptions.has_plan(one, period)]
             self._found.update(found)
             count += len(found)
             if count >= self._count or start >= _EXAMINED_MAX:
