@@ -251,7 +251,7 @@ def compose(
         alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
         token=opened.token,
         on_damage=store.refuse,
-        aging=Aging(config.ages, clock, checkpointer.ask),
+        aging=Aging(config.ages, clock, checkpointer.note_shrunk),
         offload=offload,
         reserve_bytes=config.wal.segment_bytes,
     )

@@ -108,12 +108,17 @@ class Checkpointer:
         self._last: dict[int, tuple[int, int]] = {}
         # By partition: since when a checkpoint is due that no attempt has published.
         self._owed_ns: dict[int, int] = {}
-        self._asked: set[int] = set()  # partitions whose next record makes a checkpoint due
+        # By partition: so long after the last checkpoint, any record makes another one due.
+        self._asked: dict[int, int] = {}
         self._state_files: dict[int, tuple[str, int]] = {}  # by partition: the newest one's name and bytes
 
     def ask(self, number: int) -> None:
-        """Make a partition's checkpoint due as soon as it has a new record: the state has shrunk."""
-        self._asked.add(number)
+        """Make a partition's checkpoint due as soon as it has a new record: files are to be deleted."""
+        self._asked[number] = 0
+
+    def note_shrunk(self, number: int) -> None:
+        """Make a partition's checkpoint due early, because its state has shrunk. Late events can cause that again and again."""
+        self._asked.setdefault(number, spacing_ns(self._interval_ns))
 
     def overdue_ns(self) -> int:
         """Return for how long a checkpoint has been due without being published; 0 if none is due."""
@@ -216,7 +221,7 @@ class Checkpointer:
             number
             for number, standing in standings.items()
             if (number in self._owed_ns and standing.waited_ns >= spacing_ns(self._interval_ns))
-            or (number in self._asked and standing.events > 0)
+            or (number in self._asked and standing.events > 0 and standing.waited_ns >= self._asked[number])
         ]
         usual = due(
             standings,
@@ -244,7 +249,7 @@ class Checkpointer:
                 self._owed_ns.setdefault(number, began_ns)
                 offset, before = partition.applied, self._manifests.get(number)
                 if before is None or before.offset != offset:
-                    self._asked.discard(number)
+                    self._asked.pop(number, None)
                 try:
                     await self._partitions.take(partition)
                     after = self._manifests.get(number)

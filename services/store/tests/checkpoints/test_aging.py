@@ -354,9 +354,9 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     await cluster.start()
     await cluster.append_anywhere([event(1, "sum", value=1, time=cluster.clock.now_ns() - 200 * DAY)], (1, 1))
     await cluster.check_digests()
-    await cluster.until(
-        lambda: all(0 in node.manifests and node.manifests[0].cell_files for node in cluster.nodes.values())
-    )
+    for node in cluster.nodes.values():
+        await cluster.until(lambda node=node: node.store.partitions[0].fold.state.spilled_cell_count == 2)
+        await node.checkpointer.take()
     yield cluster
     await cluster.close()
 
