@@ -7,7 +7,17 @@ import shutil
 
 import pytest
 
-from tallymark import AggType, AsyncClient, Event, MetricSchema, PeriodType, TallymarkError
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    Draw,
+    Event,
+    Feature,
+    MetricSchema,
+    PeriodType,
+    TallymarkError,
+)
 from tallymark_node import dev
 from tallymark_node.backup.writer import Taker
 from tallymark_node.config import Settings
@@ -85,3 +95,27 @@ async def test_a_damaged_old_file_is_reported_and_replaced_from_a_backup(tmp_pat
     async with running(data) as (node, client):
         assert await warnings_of(node) == []
         assert await total_of(client, "2027-01") == 1
+
+
+@pytest.mark.long
+async def test_a_damaged_month_holds_up_no_recount_of_other_accounts(tmp_path):
+    data, accounts = tmp_path / "data", range(1, 201)
+    async with running(data) as (node, client):
+        await fill(node, client, tmp_path / "backups")
+        await client.features.create(Feature("api", [Draw("calls")], default=Allowance(5, every="month")))
+        assert (await client.ingest([Event(one, "calls") for one in accounts])).ok
+        await client.advance_clock(months=1)
+        assert (await client.ingest([Event(one, "calls") for one in accounts])).ok
+        await client.advance_clock(months=3)
+        await node._store.checkpointer.take()
+    await asyncio.to_thread(damage, min(data.glob("store/checkpoints/*/month-2027-10-*")), 80)
+
+    async with running(data) as (node, client):
+        ledger = node._store.store.partitions[0].judged.ledger
+        days = {one: "2027-10-20" if one == 1 else "2028-01-20" for one in accounts}
+        assert (
+            await client.ingest([Event(one, "calls", 1, f"{day}T00:00:00Z") for one, day in days.items()])
+        ).ok
+        async with asyncio.timeout(30):
+            while [account for account, _ in ledger.stale()] != [1]:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)

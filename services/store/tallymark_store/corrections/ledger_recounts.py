@@ -17,6 +17,7 @@ from tallymark_runtime.system.loops import share
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
+from tallymark_store.fold.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import TERMS
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
@@ -62,13 +63,22 @@ class LedgerRecounts:
             for number, partition in sorted(store.partitions.items()):
                 try:
                     if partition.epoch and partition.error is None:
-                        await self._recount(
+                        await self._recount_undamaged(
                             partition, store.bookkeeper.not_just_recounted(partition.judged.ledger.stale())
                         )
                 except TallymarkError as error:  # no room, no leadership, or damage
                     _log.info("partition %d: recounts are delayed: %s", number, error)
                     store.bookkeeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
+
+    async def _recount_undamaged(self, partition: Partition, chains: Sequence[Chain]) -> None:
+        """Recount accounts. An only replica serves on with a damaged month file, which must not hold up other accounts."""
+        try:
+            await self._recount(partition, chains)
+        except MonthFileDamagedError:
+            if len(chains) > 1:
+                await self._recount_undamaged(partition, chains[::2])
+                await self._recount_undamaged(partition, chains[1::2])
 
     async def run_shedding(self) -> None:
         """Shed ended months as they come of age, until the store stops."""
