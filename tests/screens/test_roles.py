@@ -24,7 +24,7 @@ from tallymark_api.pages.screen_files import screen_files
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.boundaries import ALL_TIME
-from tallymark_store.calls.status import StatusCalls
+from tallymark_runtime.disk import RealDisk
 
 from . import sample
 from .browser import SAVED, browser
@@ -258,11 +258,11 @@ async def test_an_operator_is_told_that_a_disk_has_little_room(world, monkeypatc
     client, page, base = world
     await client.metrics.create(GB)
     await client.ingest(Event("acme", "gb", 1))
-    monkeypatch.setattr(StatusCalls, "_free_bytes", lambda _: 50 * 10**9)
+    monkeypatch.setattr(RealDisk, "free_bytes", lambda _: 50 * 10**9)
     text = await page.go(f"{base}#/cluster")
     assert "Free on the fullest disk\n\n50 GB" in text
     assert "only" not in text
-    monkeypatch.setattr(StatusCalls, "_free_bytes", lambda _: 1_500_000_000)
+    monkeypatch.setattr(RealDisk, "free_bytes", lambda _: 1_500_000_000)
     assert "needs attention" in await page.text_with("has only 1.5 GB left")
     assert page.errors == []
 

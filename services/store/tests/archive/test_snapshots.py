@@ -248,6 +248,8 @@ async def test_files_that_are_sent_outlive_a_merge(cluster: Cluster, monkeypatch
     end = archiver(cluster, leader).archives.end_offset(0)
     lent: Any = await archiver(cluster, leader).snapshots.lend("who", 0, end)
     monkeypatch.setattr(merge_policy, "FAN_IN", 2)
+    sequence = await fill(cluster, sequence, batches=1)  # merges follow a new file
+    await caught_up(cluster)
     for _ in range(8):
         await archiver(cluster, leader).take_all()
     folder = archive_folder(cluster, leader)

@@ -547,7 +547,8 @@ async def test_a_disk_from_a_backup_is_another_copy(
     await cluster.until(lambda: replica.durable_end >= end)
     noted = cluster.nodes[name].store.replicating.file
     await cluster.until(lambda: noted.states[0].high_watermark >= end)
-    await asyncio.sleep(0)  # by then the coordinator has the number, too
+    while decode_value(Life, await cluster.coordinator.get(life_key(name))).number < noted.life:  # noqa: ASYNC110
+        await asyncio.sleep(0.005)
     cluster.kill(name)
     cluster.kill(leader)
     cluster.disks[name] = backup
