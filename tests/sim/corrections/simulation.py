@@ -96,6 +96,8 @@ class CorrectionSimulation(CallSimulation):
         ] = {}  # the metrics that aren't sums, as last checked
         self._busy = set(METRICS)
         self._deaths_left = 2 if self.options.kinds == DEATHS_IN_AMENDMENTS.kinds else 0
+        self._awaits_seal = bool(self._deaths_left) and seed % 2 == 1
+        self._sealed_ns = 0  # when yesterday is sealed, by the world's clock
         self._unlisted: set[int] = set()  # numbers of accounts that the checks of lists pass over
         self._attempts: list[Callable[[], bool]] = []  # each says whether it is over
         self._configure(self.cluster)
@@ -119,7 +121,14 @@ class CorrectionSimulation(CallSimulation):
         replace = Work._replace
 
         async def replace_or_die(work: Work, reader: Any, step: Any, events: list[Any]) -> None:
-            """Have a leader die between a committed step and its amended events, a moment that drawn faults rarely meet."""
+            """Have a leader die between a committed step and its amended events, a moment that drawn faults rarely meet.
+
+            In some seeds the leader is only so slow that the seal comes in between.
+            """
+            if self._awaits_seal and any(
+                DAYS[1].start_ns <= held.event.event_time_ns < TODAY_NS for held in events
+            ):
+                await asyncio.sleep(max(self._sealed_ns - self.world.now_ns, 0) / SECOND + 0.2)
             if events and self._deaths_left and self._busy:
                 self._deaths_left -= 1
                 await work._wait_folded()
@@ -197,6 +206,7 @@ class CorrectionSimulation(CallSimulation):
             await client.loads.apply(code, "file", timeout=TIMEOUT_S)
         assert (await client.ingest(events, timeout=TIMEOUT_S)).ok
         grace_seconds = (EPOCH_NS + self.world.now_ns - TODAY_NS) // SECOND + self.rng.choice((2, 3))
+        self._sealed_ns = TODAY_NS + grace_seconds * SECOND - EPOCH_NS
         for schema in schemas:
             if schema.code != "spent":
                 await client.metrics.update(
@@ -257,6 +267,8 @@ class CorrectionSimulation(CallSimulation):
             )
             return
         fix = _draw_fix(rng, code, f"fix {len(steps)}", self._accounts)
+        if self._awaits_seal and code == "sum" and not steps:
+            fix = Fix(code, fix.name, DAYS[1], {"account": None, "factor": 2})
 
         async def look(client: AsyncClient, seconds: float) -> None:
             terms = (await client.corrections.preview(code, fix.period, **fix.options, timeout=seconds)).terms
