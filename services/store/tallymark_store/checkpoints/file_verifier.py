@@ -112,7 +112,7 @@ class FileVerifier:
         if partition is None or name not in self._listed(number):
             return 0
         try:
-            size: int = await self._offload(_verify, partial(self._manifests.folder, number), name, number)
+            size: int = await self._offload(_verify, self._manifests.folder(number), name, number)
         except UnsoundError as error:
             # A snapshot replaces files under their names, and a checkpoint removes merged ones.
             async with self._manifests.lock:
@@ -133,7 +133,7 @@ class FileVerifier:
         if partition is None or archive is None or file not in archive.manifest.files:
             return 0
         try:
-            await self._offload(lambda: verify(archiver.archives.folder(number), file))
+            await self._offload(verify, archiver.archives.folder(number), file)
         except ArchiveError as error:
             async with archiver.archives.lock:
                 if archiver.archives.settled(number) is not archive or file not in archive.manifest.files:
@@ -148,9 +148,8 @@ class FileVerifier:
         return file.bytes
 
 
-def _verify(folder: Callable[[], Disk], name: str, number: int) -> int:
+def _verify(disk: Disk, name: str, number: int) -> int:
     """Verify a file, and return its size. Raises UnsoundError, DiskError."""
-    disk = folder()
     # Read without a mapping first: in a mapping, a bad sector would end the process.
     for attempt in range(_READ_ATTEMPTS):
         try:

@@ -19,9 +19,10 @@ from tallymark_protocol.definitions.features import BELOW_CODE, UNLIMITED
 from tallymark_protocol.messages import AlertRecord
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import AlertThreshold
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
-from tallymark_store.fold.cell_months import DAY_NS, month_start
+from tallymark_store.fold.cell_months import month_start
 from tallymark_store.fold.cells import signed
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState

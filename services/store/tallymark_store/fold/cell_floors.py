@@ -17,8 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Floors
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_store.fold import cell_months, units
-from tallymark_store.fold.cell_months import DAY_NS, OWN_MONTHS_END
+from tallymark_store.fold.cell_months import OWN_MONTHS_END
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState
 from tallymark_store.fold.unit_files import SpilledFile, merged_records

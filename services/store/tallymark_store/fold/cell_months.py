@@ -16,11 +16,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Cut
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_store.fold import units
 
 Ints = npt.NDArray[np.int64]
 
-DAY_NS: Final = 86_400 * 10**9
 _LOWEST: Final = -(2**63)
 OWN_MONTHS_END: Final = _LOWEST // 2  # of the starts of own months
 _STARTS: Final = (
