@@ -242,7 +242,7 @@ class SpilledFiles:
         self._use([*self.files[:at], file, *self.files[at:]])
 
     def replace(self, old: Sequence[SpilledFile], new: Sequence[SpilledFile]) -> None:
-        """Replace neighbouring files by files with their units. Those that replace all unsorted files go to their months."""
+        """Replace neighbouring files by new files with their units. New files that replace all unsorted files are listed by month."""
         at = self.files.index(old[0])
         assert self.files[at : at + len(old)] == list(old)
         files = [*self.files[:at], *new, *self.files[at + len(old) :]]

@@ -71,7 +71,7 @@ class StoredBillReader:
         self.accounts: Sequence[int] = ()
 
     async def load(self, account: int, bills: Iterable[BillPeriod]) -> None:
-        """Load the records of some bills of an account. Those of the read's further accounts may come with them."""
+        """Load the records of some bills of an account. The load may include the records of the read's later accounts."""
         is_alone = len(self.accounts) <= _FEW_ACCOUNTS
         closed = [] if self._view is View.SHARE else self._closed_among(account, bills)
         if not closed and self._view < View.REVIEW:
