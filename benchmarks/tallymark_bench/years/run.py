@@ -61,6 +61,8 @@ async def live(plan: Plan, folder: Path) -> Result:
                 await business.sign_up(server.client, 1)
             for one in range(done + 1, month + 1):
                 closing_s = await _live_month(server, business, one, is_measured=one == month)
+                memory = 1_024 * server.reading("status", "VmRSS") / MB
+                click.echo(f"month {one} is closed in {closing_s:.2f} s; memory: {memory:.0f} MB", err=True)
                 if one in {1, plan.months}:
                     business.note_invoices(one)
                 await business.correct(server.client, one)

@@ -30,13 +30,14 @@ class Stop(NamedTuple):
 
 
 DueWork = Callable[[Stop], Awaitable[int]]
-"""Does everything that is due in all roles, and returns when more is due."""
+"""Does everything that is due in all roles, and returns when more is due. Raises TimeoutError after `WAIT_S`."""
 
 NO_TEST_CLOCK: Final = (
     "this server has no test clock: start one with `tallymark dev --test-clock` on a new data folder"
 )
 _STEP_NS_MIN: Final = 60 * SECOND_NS
-_STOP_S: Final = 120.0  # for the work at one stop
+# For work that waits for others, at one stop. A store's own work takes as long as its accounts need.
+WAIT_S: Final = 120.0
 
 
 class ClockAdvances:
@@ -114,14 +115,13 @@ class ClockAdvances:
     async def _do(self, work: DueWork, stop: Stop) -> tuple[int, str]:
         """Return when the clock stops next, and why the work has failed."""
         try:
-            async with asyncio.timeout(_STOP_S):
-                return await work(stop), ""
+            return await work(stop), ""
         except TallymarkError as error:
             return self._clock.now_ns() + DAY_NS, error.message
         except TimeoutError:
             return (
                 TIME_END_NS,
-                f"it took more than {_STOP_S:.0f} s, as with a slow endpoint of a webhook or a sender",
+                f"it took more than {WAIT_S:.0f} s, as with a slow endpoint of a webhook or a sender",
             )
 
     async def close(self) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 from tallymark_alerts.service import AlertsService
 from tallymark_api.instance import ApiInstance
-from tallymark_ingest.clock_advances import Stop
+from tallymark_ingest.clock_advances import WAIT_S, Stop
 from tallymark_ingest.server import GatewayServer
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import holds_store, store_folder
@@ -64,19 +65,24 @@ async def do_due_work(
     api: ApiInstance,
     stop: Stop,
 ) -> int:
-    """Do what is due in all roles, causes before effects, and return when more is due. Raises TallymarkError."""
+    """Do what is due in all roles, causes before effects, and return when more is due.
+
+    Raises:
+        TallymarkError: some work has failed.
+        TimeoutError: Stripe's events, reviews or deliveries have taken more than `WAIT_S`.
+    """
     parts, bills = stores.node.parts, gateway.bills
     assert parts is not None, "the store has started"
     next_closing_ns = partial(bills.next_closing_ns, partial(due_work.bill_end_after, parts))
-    await api.catch_up()
+    await asyncio.wait_for(api.catch_up(), WAIT_S)
     await due_work.catch_up(parts)
-    await bills.review()
+    await asyncio.wait_for(bills.review(), WAIT_S)
     # A closing on other days would find only bills that a backdated change has made: the last stop takes those.
     if stop.is_last or next_closing_ns() <= clock.now_ns():
         await bills.close_due_bills()
     return min(
         await due_work.catch_up(parts),
-        await alerts.catch_up(is_first=stop.is_first),
+        await asyncio.wait_for(alerts.catch_up(is_first=stop.is_first), WAIT_S),
         await gateway.retention.step(),
         next_closing_ns(),
     )

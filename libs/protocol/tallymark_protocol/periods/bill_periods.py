@@ -7,7 +7,7 @@ day, a bill covers a calendar month, and each line covers those periods of its m
 from __future__ import annotations
 
 import datetime as dt
-from functools import partial
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 from tallymark_protocol.errors import InvalidRequestError
@@ -52,6 +52,7 @@ def month_spec(month: int) -> PeriodSpec:
     return local_period(*(dt.date(one // 12, one % 12 + 1, 1) for one in (month, month + 1)))
 
 
+@cache
 def month_bounds(month: int) -> Period:
     """Return a calendar month in UTC."""
     return resolve(month_spec(month), 0, PeriodType.CALENDAR, 1, UTC)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
 DEFAULT: Final = -1  # stands for the offset of the default allowance
+_KEPT_MONTHS: Final = 5  # that `month_at` remembers: a recount of the open months needs no more
 _until_of: Final = itemgetter(0)
 _start_of: Final = attrgetter("start_ns")
 
@@ -121,6 +122,7 @@ class AccountGrants:
         self._ledger, self.account, self.place = ledger, account, place
         self.shed = ledger.shed.of(account, place)
         self._months = ledger.billings.months_of(account)
+        self._found_months: list[Period] = []  # by `month_at`
         self._windows = GrantWindows(ledger.features[place], self._months, terms_ns=ledger.terms_ns)
         self._beginning = ledger.versions.beginnings[place]
         self.sources = [*self._grants(), *self._plan_grants(), self._default()]
@@ -348,7 +350,11 @@ class AccountGrants:
 
     def month_at(self, time_ns: int) -> Period:
         """Return the account's month that has an instant."""
-        return self._ledger.month_of(self.account, self.place, time_ns)
+        for month in self._found_months[-_KEPT_MONTHS:]:
+            if month.start_ns <= time_ns < month.end_ns:
+                return month
+        self._found_months.append(self._ledger.month_of(self.account, self.place, time_ns))
+        return self._found_months[-1]
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
         """Return the time around an instant of a month in which the order of events makes no difference.
