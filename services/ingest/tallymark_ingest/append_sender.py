@@ -11,9 +11,12 @@ and a retry gets the same response as the first attempt.
 **No partition blocks another.** New requests don't wait for a batch that includes a failing or unresponsive partition, and the
 appends queued for that partition have a separate limit.
 
+**Takes pass other appends.** An application waits for a take before it serves its own caller, and a resent batch may wait for the
+leader's disk. So each partition has two **lanes**, one for takes and one for all other appends, each with a limit and a queue.
+
 The states of an append::
 
-    QUEUED   behind `appends_in_flight_max` other appends of its partition
+    QUEUED   behind `appends_in_flight_max` other appends of its lane
     SENT     in flight; ends with `Gateway.answered` or `failed`, or is resent to another leader
     WAITING  failed; is resent at its retry time, or as soon as its partition's leader changes
     DONE     answered, permanently refused, or not awaited by any request
@@ -23,6 +26,7 @@ from __future__ import annotations
 
 import enum
 import heapq
+import itertools
 import random
 from collections import deque
 from typing import TYPE_CHECKING, Final
@@ -35,7 +39,7 @@ from tallymark_ingest.counters import IngestCounters
 from tallymark_ingest.requests import AppendBatch
 from tallymark_ingest.split import event_indexes
 from tallymark_protocol.errors import ErrorCode, WireError
-from tallymark_protocol.messages import AppendHeader
+from tallymark_protocol.messages import AppendHeader, FrameType
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.monitoring.instruments import count_in
 
@@ -47,6 +51,7 @@ REQUEST_OVERHEAD_BYTES: Final = 1_024  # what a request costs beside its body, r
 HEADER_BYTES: Final = 64  # of an append's frame, roughly
 _ATTEMPT_NS_MIN: Final = 1_000_000
 NEVER: Final = 2**63 - 1
+TAKE: Final = int(FrameType.TAKE)
 
 # Codes by which a leader says that it stored nothing. All others leave open whether the append is in its log.
 _REFUSALS: Final = frozenset(
@@ -131,7 +136,8 @@ class AppendSender:
         self.counters = IngestCounters()
         self._now_ns = 0  # as the caller of the input in flight says
         self._rng = rng
-        self._queues: list[deque[Append]] = [deque() for _ in range(partition_count)]
+        # By partition, and by whether the appends are takes.
+        self._queues = [(deque[Append](), deque[Append]()) for _ in range(partition_count)]
         self._queued_bytes = 0  # in all queues, by `_weight`
         self._live: list[list[Append]] = [[] for _ in range(partition_count)]  # appends SENT or WAITING
         self._failing = [0] * partition_count  # of them, those that have failed, or are out for too long
@@ -142,6 +148,7 @@ class AppendSender:
         self._overdue_check_ns = 0  # when to check next for overdue appends
         self.batches = 0  # in flight, and waited for by new requests
         self._batch_requests = 0  # requests in them
+        self._take_batches = 0  # those of them that have takes
         self._awaited = 0  # requests that the callers of batches that have ended may still send
         self._linger_ns = 0  # when the wait for these requests ends
         self._retries: list[
@@ -231,6 +238,7 @@ class AppendSender:
                 return
             self.batches -= 1
             self._batch_requests -= batch.requests
+            self._take_batches -= append.kind == TAKE
             if batch.linger_ns:
                 self._awaited = batch.requests + (self._awaited if self._now_ns < self._linger_ns else 0)
                 self._linger_ns = self._now_ns + batch.linger_ns
@@ -238,18 +246,18 @@ class AppendSender:
     # ------------------------------------------------------------ queued
 
     def _queue(self, append: Append, now_ns: int) -> None:
-        """Send a new append, or queue it behind those of its partition."""
+        """Send a new append, or queue it behind those of its lane."""
         partition = append.partition
         self.pending_bytes += append.size
         live = self._live[partition]
-        if len(live) < self.config.appends_in_flight_max:
+        if len(live) < self.config.appends_in_flight_max or self._has_room(append):
             if not self._is_slow[partition]:
                 append.is_counted = True
                 append.batch.left += 1
             live.append(append)
             self._send(append, now_ns)
             return
-        self._queues[partition].append(append)
+        self._queues[partition][append.kind == TAKE].append(append)
         self._queued_bytes += _weight(append)
         if self._failing[partition]:
             self._shed(partition)
@@ -257,18 +265,24 @@ class AppendSender:
             append.is_counted = True
             append.batch.left += 1
 
+    def _has_room(self, append: Append) -> bool:
+        """Return whether an append's lane may send another one."""
+        is_take = append.kind == TAKE
+        count = sum((one.kind == TAKE) == is_take for one in self._live[append.partition])
+        return count < self.config.appends_in_flight_max
+
     def _shed(self, partition: int) -> None:
         """Keep the appends of a failing partition from taking the room of all others: drop the newest.
 
         Queued and failed appends may take a quarter of the bound, or one append if that is larger. Reading stops at three
         quarters and goes on at five eighths, so partitions without a leader never keep the gateway from reading.
         """
-        queue = self._queues[partition]
-        while queue and self._is_too_much_stuck():
-            append = queue.pop()
-            self._queued_bytes -= _weight(append)
-            self._give_up(append)
-            self._drop(append)
+        for queue in self._queues[partition]:
+            while queue and self._is_too_much_stuck():
+                append = queue.pop()
+                self._queued_bytes -= _weight(append)
+                self._give_up(append)
+                self._drop(append)
         for append in reversed([*self._live[partition]]):
             weight = _weight(append)
             if not self._is_too_much_stuck() or self._queued_bytes + self._failing_bytes <= weight:
@@ -356,9 +370,7 @@ class AppendSender:
     def _make_slow(self, partition: int) -> None:
         """Let no request wait for a partition's appends."""
         self._is_slow[partition] = True
-        for append in self._live[partition]:
-            self._uncount(append)
-        for append in self._queues[partition]:
+        for append in itertools.chain(self._live[partition], *self._queues[partition]):
             self._uncount(append)
 
     def _check_overdue(self, now_ns: int) -> None:
@@ -385,7 +397,7 @@ class AppendSender:
         self.soonest_ns = min(self.soonest_ns, due_ns)
 
     def _done(self, append: Append, now_ns: int) -> None:
-        """Forget an append that was SENT or WAITING, and send the next of its partition."""
+        """Forget an append that was SENT or WAITING, and send the next of its lane."""
         assert append.state is SENT or append.state is WAITING
         partition = append.partition
         self._uncount(append)
@@ -400,8 +412,8 @@ class AppendSender:
         self._is_slow[partition] = self._failing[partition] > 0
         live = self._live[partition]
         live.remove(append)
-        queue = self._queues[partition]
-        while queue and len(live) < self.config.appends_in_flight_max:
+        queue = self._queues[partition][append.kind == TAKE]
+        while queue and self._has_room(append):
             following = queue.popleft()
             self._queued_bytes -= _weight(following)
             if following.is_wanted():

@@ -15,7 +15,8 @@ from tallymark_runtime.server.endpoint import ServerLimits
 class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The core's limits. Times in nanoseconds."""
 
-    appends_in_flight_max: int = 3  # per partition; and batches in flight before requests wait for each other
+    # For each lane of a partition; and batches in flight before requests wait for each other.
+    appends_in_flight_max: int = 3
     # Batches in flight before requests wait if they don't fill a batch. A limit of one gives 5 % more calls on two
     # busy cores, and longer waits where processors are idle.
     small_batches_max: int = 2

@@ -9,7 +9,7 @@ a request's last partition has responded.
 **Coalescing.** Requests that arrived since the last tick are split together, in one call, into one append per partition: a
 **batch**. The cost of a batch, at the gateway and at every replica, hardly depends on how many requests share it. Under load,
 new requests therefore wait for others, at most `coalesce_ns_max`, while a single caller never waits: see `_waits_for_company`.
-SYNC and ASYNC requests never share an append.
+SYNC and ASYNC requests never share an append. Takes wait for company only while other takes are in flight.
 
 **Lingering.** A batch over many partitions is expensive, and its callers send their next requests one by one. The next batch
 therefore waits until it has as many requests as the previous batch, for about the time that a batch takes. Otherwise the first
@@ -41,6 +41,7 @@ from tallymark_ingest.append_sender import (
     NEVER,
     QUEUED,
     REQUEST_OVERHEAD_BYTES,
+    TAKE,
     Append,
     AppendSender,
 )
@@ -83,10 +84,10 @@ from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.monitoring.instruments import count_in
 
 # The place of requests among those that wait: SYNC, ASYNC, those that do not plainly store, and those whose events stand together.
-_PLACES: Final = {int(FrameType.TAKE): 2, int(FrameType.LOOK_UP): 3}
+_TAKES: Final = 2
+_PLACES: Final = {TAKE: _TAKES, int(FrameType.LOOK_UP): 3}
 _ASYNC: Final = 1
 _TOGETHER: Final = 4
-_TAKE: Final = int(FrameType.TAKE)
 _MEMORY_FULL: Final = int(Reason.MEMORY_FULL)
 _LOOK_UP: Final = int(FrameType.LOOK_UP)
 # The leader may judge a payload as often as it has chunks whose events stand together.
@@ -256,6 +257,8 @@ class Gateway(AppendSender):
                 self.soonest_ns = min(self.soonest_ns, self._linger_ns)
                 break
             if self.batches and self._waits_for_company(now_ns):
+                if not self._take_batches and (takes := self._waiting[_TAKES]):
+                    self._split_batch(takes, _TAKES, now_ns)
                 break
             for place, requests in enumerate(self._waiting):
                 if requests:
@@ -282,7 +285,7 @@ class Gateway(AppendSender):
                 )
                 self._done(append, now_ns)
                 return
-        if append.kind == _TAKE:
+        if append.kind == TAKE:
             self._take_rooms(append, appended)
         if outcomes is None:
             self._take_stored(append, appended.base_offset)
@@ -389,6 +392,7 @@ class Gateway(AppendSender):
             batch.requests = len(requests)
             self.batches += 1
             self._batch_requests += len(requests)
+            self._take_batches += place == _TAKES
 
     # ------------------------------------------------------------ a request's end
 

@@ -45,7 +45,7 @@ def _receipts(gateway):
     out = {}
     for answer in gateway.take_answers():
         assert answer.request_id not in out, "one answer a request"
-        kind = decode_receipt if answer.kind == FrameType.RECEIPT else lambda body: decode(WireError, body)
+        kind = decode_receipt if answer.kind != FrameType.ERROR else lambda body: decode(WireError, body)
         out[answer.request_id] = kind(answer.body)
     return out
 
@@ -108,6 +108,32 @@ def test_requests_wait_while_batches_are_under_way_but_not_for_long():
     (last,) = gateway.take_appends()
     _serve(gateway, leaders, [both, last])
     assert sorted(_receipts(gateway)) == [1, 2, 3, 4, 5]
+    assert gateway.pending_bytes == 0
+
+
+def test_takes_pass_appends_that_the_leader_holds_up():
+    """A take waits neither for company nor in a queue because of other appends, but does because of other takes."""
+    gateway, leaders = _gateway(appends_in_flight_max=1, coalesce_ns_max=2 * MS), _leaders()
+
+    def send(number, now, kind):
+        chunk = encode_chunk([Ev(account=_account(1))], sequence=number)
+        gateway.ingest("c", number, chunk, 0, now, kind=kind)
+        gateway.tick(now)
+        return gateway.take_appends()
+
+    (held,) = send(1, 0, FrameType.INGEST)
+    assert send(2, 0, FrameType.INGEST) == []
+    gateway.tick(2 * MS)  # the second append is queued
+    (first,) = send(3, 2 * MS, FrameType.TAKE)
+    assert send(4, 2 * MS, FrameType.TAKE) == send(5, 4 * MS, FrameType.TAKE) == []
+    _serve(gateway, leaders, [first])
+    (both,) = gateway.take_appends()
+    _serve(gateway, leaders, [both])
+    assert sorted(_receipts(gateway)) == [3, 4, 5]
+    (last,) = send(6, 4 * MS, FrameType.TAKE)
+    _serve(gateway, leaders, [held])
+    _serve(gateway, leaders, [*gateway.take_appends(), last])
+    assert sorted(_receipts(gateway)) == [1, 2, 6]
     assert gateway.pending_bytes == 0
 
 
@@ -756,7 +782,7 @@ def test_random_faults_lose_and_double_no_event(seed):
     def check_receipts():
         for request_id, answer in answered.items():
             body, events, _ = sent[request_id]
-            if answer.kind != FrameType.RECEIPT:
+            if answer.kind == FrameType.ERROR:
                 continue
             receipt = decode_receipt(answer.body)
             counts = [[e for e in events if partition_of(e.account, P) == p] for p in range(P)]
@@ -789,11 +815,12 @@ def test_random_faults_lose_and_double_no_event(seed):
                     Ev(account=rng.randrange(60), value=rng.randrange(5), metric=rng.choice([b"a", b"b"]))
                     for _ in range(rng.choice([1, 1, 5, 40]))
                 ]
-                flags = int(rng.random() < 0.3)
+                flags = int(rng.random() < 0.3 and producer % 3 > 0)  # a take is never ASYNC
                 chunk = encode_chunk(events, producer=producer, sequence=sequence, flags=flags)
             sent[number] = ((chunk, producer, sequence), events, again)
             timeout_ms = rng.choice([0, 50, 1_000])
-            gateway.ingest("c", number, chunk, timeout_ms, now)
+            kind = FrameType.INGEST if producer % 3 else FrameType.TAKE
+            gateway.ingest("c", number, chunk, timeout_ms, now, kind=kind)
         gateway.tick(now)
         collect()
         rng.shuffle(in_flight)
