@@ -34,8 +34,6 @@ ALLOWED: Final = (
     "tallymark_store.archive.snapshot_archives:SnapshotArchives.log_replaced",
     # The log has outrun the thread that prepares its segments, or a record is larger than a segment.
     "tallymark_store.wal.segments:SegmentStore.take",
-    # A correction's final scan for new voids must not yield before its record is written.
-    "tallymark_store.corrections.work:Work._reach_log_end",
     # No reader may open a damaged file again.
     "tallymark_store.archive.local_files:LocalFiles.drop",
 )

@@ -36,6 +36,7 @@ from tallymark.history.corrections import copy_of
 from tallymark_protocol.messages import Amendment, LoadsResult, VoidsOpen
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS
 from tallymark_store.corrections import work
+from tallymark_store.corrections.event_reader import Reader
 
 HOUR_NS = DAY_NS // 24
 
@@ -330,6 +331,34 @@ def test_a_correction_whose_amended_events_are_refused_is_reverted(client, make,
     with pytest.raises(AlreadyExistsError, match="reverted"):
         client.corrections.apply(terms, "tenfold")
     assert total(client, code) == 3
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"), [(work, "recounts_of"), (Reader, "voided_later")], ids=["early", "late"]
+)
+@pytest.mark.ci
+def test_an_event_that_is_voided_during_its_correction_is_subtracted_once(
+    client, server, make, monkeypatch, owner, name
+):
+    """The void comes before the scan for new voids that runs in steps, or after it."""
+    code, original, due = make(), getattr(owner, name), ["x2"]
+    client.ingest([Event("acme", code, value, id=f"x{value}") for value in (1, 2, 4)])
+    client.ingest([Event("acme", code, 8, id="kept")])
+    client.void("acme", code, id="x1")  # a metric's first void would restart the correction anyway
+
+    def void():
+        with Client([server]) as other:
+            other.void("acme", code, id=due.pop())
+
+    async def with_a_void(*args):
+        found = await original(*args)
+        if due:
+            await asyncio.to_thread(void)
+        return found
+
+    monkeypatch.setattr(owner, name, with_a_void)
+    correct(client, code, "all of x", id_prefix="x")
+    assert (due, total(client, code)) == ([], 8)
 
 
 @pytest.fixture

@@ -68,7 +68,7 @@ def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]
 
 
 class Reader:
-    """Reads the events below an offset, which the fold has reached.
+    """Reads the events below an offset.
 
     Attributes:
         offload: runs functions that look at each event.
@@ -157,13 +157,19 @@ class Reader:
             await self.each_page(slot, later, lambda copies: found.update(_voided_offsets(copies)))
         return found
 
-    def voided_between(self, window: Window) -> set[int]:
-        """Return at once the offsets of the events whose voiding copies lie in a window of the log."""
+    async def voided_later(self, window: Window) -> set[int]:
+        """Return the offsets of the events whose voiding copies lie in a window beyond the reader's end."""
+        later = Reader(self._reads, self.partition, self.metrics, window.offsets[1], self.offload)
+        return await later.voided(window)
+
+    def voided_just_now(self, window: Window) -> set[int]:
+        """Return `voided_later` at once, for a window of the log's newest records. No file of the archive is read."""
         found: set[int] = set()
         for slot in self._voids():
             first: int | None = window.offsets[0]
             while first is not None:
-                page = self.raw.events(slot, window._replace(offsets=(first, window.offsets[1]))).run()
+                rest = window._replace(offsets=(first, window.offsets[1]))
+                page = self.raw.events(slot, rest, is_in_log=True).run()
                 found.update(_voided_offsets(page.events))
                 first = page.next_offset
         return found

@@ -446,6 +446,7 @@ class Work:
             {held.event.offset for held in events},
         )
         accounts = {held.event.account_id for held in events}
+        voided: set[int] = set()
         # The first round reads in steps what has come during the long scans; the second one reads the little rest at once.
         for is_last in (False, True):
             self._check_leading()
@@ -459,16 +460,19 @@ class Work:
                 self._store.control_records.sealing_ns(partition),
             )
             is_current &= partition.judged.erased.end == reader.erased.end
-            if not is_current or partition.index.log_start > (reader.end if is_last else counted):
+            if not is_current or partition.index.log_start > reader.end:
                 raise _DisturbedError
             for scan in scans:
                 scan.extend(end)
-            read, counted = SteppedRead(scans, lambda: None), end
+            read = SteppedRead(scans, lambda: None)
             if is_last:
                 read.run()
+                voided |= reader.voided_just_now(window._replace(offsets=(counted, end)))
             else:
                 await reader.run(lambda read=read: read)  # type: ignore[misc]
-        if not offsets.isdisjoint(reader.voided_between(window._replace(offsets=(reader.end, counted)))):
+                voided = await reader.voided_later(window._replace(offsets=(reader.end, end)))
+            counted = end
+        if not offsets.isdisjoint(voided):
             raise _DisturbedError
         return counted
 

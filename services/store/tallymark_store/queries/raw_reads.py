@@ -48,8 +48,8 @@ class RawReads:
         rows, (start_ns, end_ns) = rows_between(self._source, *window.offsets), window.times
         return bool(((rows.max_time_ns >= start_ns) & (rows.min_time_ns < end_ns)).any())
 
-    def events(self, slot: int, window: Window) -> SteppedRead[EventsScan]:
-        """Prepare the first page of a window's events."""
+    def events(self, slot: int, window: Window, *, is_in_log: bool = False) -> SteppedRead[EventsScan]:
+        """Prepare the first page of a window's events. `is_in_log`: the log has them, and the archive isn't read."""
         scan = EventsScan(
             self._source,
             account=window.account,
@@ -60,7 +60,7 @@ class RawReads:
             applied=window.offsets[1],
             limit=_PAGE_EVENTS,
             bytes_max=_PAGE_BYTES,
-            archived=self._archive(),
+            archived=None if is_in_log else self._archive(),
         )
         return SteppedRead([scan], lambda: scan)
 
