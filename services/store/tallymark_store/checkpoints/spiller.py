@@ -311,6 +311,7 @@ class Spilling:
         async with partition.hold.taken():
             first = 0
             while first < piece.unit_count:
+                await partition.hold.wait()  # for an erasure's scan
                 self._writer.check(partition)
                 end = piece.end_of_slice(first, SLICE_RECORDS)
                 self.spilled_units += cold_units.evict(fold, piece, first, end)

@@ -11,6 +11,7 @@ Records that this process appended as leader wait in memory (`Backlog`). All oth
 so memory use stays bounded however far a replica lags.
 
 If the next records bring cells back from files that aren't in the page cache, the partition's fold pauses while a thread loads them.
+It also pauses while a thread scans the cells for an erasure.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import read_run
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.erased_values import WouldScanError
 from tallymark_store.partition.freeze import HOLDS_MAX
 from tallymark_store.partition.partition import Partition, joined_digest
 from tallymark_store.partition.prepared import FoldItem, Ints
@@ -287,7 +289,7 @@ class Folding:
                 )
         except WouldWaitError as error:
             partition.is_loading = True
-            task = self._loop.create_task(self._load(partition, end, error.wait))
+            task = self._loop.create_task(self._load(partition, end, error))
             self._loads[partition] = task, asyncio.Event()
             task.add_done_callback(partial(self._end_load, partition))
             return True
@@ -302,9 +304,10 @@ class Folding:
         self._on_folded(partition)
         return True
 
-    async def _load(self, partition: Partition, end: int, wait: Callable[[], None]) -> None:
+    async def _load(self, partition: Partition, end: int, error: WouldWaitError) -> None:
         try:
-            await self._offload(wait)
+            running = self._offload(error.wait)
+            await (partition.hold.run(running) if isinstance(error, WouldScanError) else running)
         finally:
             partition.loaded_end = end  # after a failure, too: the fold then waits for the disk itself
 

@@ -109,6 +109,7 @@ class Refolding:
                 await to_the_end(self._offload(replay, wal, counted, upto))
                 continue
             async with partition.hold.taken():
+                await partition.hold.wait()  # for an erasure's scan
                 if counted.applied == partition.applied:
                     partition.fold = counted.fold
                     partition.needs_log = True

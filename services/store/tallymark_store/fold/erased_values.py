@@ -6,42 +6,68 @@ account's data.
 
 A metric and its parts number their values independently. A string is therefore kept or replaced in all metrics at once, with the
 same replacement everywhere, so that a voided event is still subtracted from its group.
+
+Finding the kept strings reads the day cells of all months, so a running store has a thread do it while the fold pauses.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
 from tallymark_protocol import limits
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import units
-from tallymark_store.fold.day_cells import everywhere
-from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
+from tallymark_store.fold.dimensions import C_CODES, VALUES, WIDTH, Dimensions
 from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
 from tallymark_store.fold.fold import Fold
-from tallymark_store.fold.spilled_copies import ALL_DAYS
+from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state import HELD
+from tallymark_store.wal.errors import DamagedError, WouldWaitError
 
 REPLACED: Final = -1  # as the first offset of a value: its text is a replacement
 _CELLS_MAX: Final = 1 << 20  # that are looked at in one step
 
 
-def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) -> None:
+class WouldScanError(WouldWaitError):
+    """The fold would have to read cells of all months. The caller holds the totals while a thread runs `wait`."""
+
+
+def erase(
+    fold: Fold, accounts: Collection[int], offset: int, append_ns: int, *, may_wait: bool = True
+) -> None:
     """Apply the record at `offset`, which erases accounts.
 
     Raises:
         DamagedError: a file of cells is damaged; the fold is unchanged.
+        WouldScanError: only without `may_wait`; the fold is unchanged. Call again after the error's `wait`.
     """
     assert not fold.state.held, HELD
     erased = fold.erased.plus(accounts, offset)
-    fold.dimensions = without_erased_values(
-        fold.dimensions, fold.partition, lambda: _kept_combos(fold, erased)
-    )
+
+    def scan() -> None:
+        try:
+            fold.erasure_result = without_erased_values(
+                fold.dimensions, fold.partition, lambda: _kept_combos(fold, erased)
+            )
+        except DamagedError as error:
+            fold.erasure_result = error
+
+    if fold.erasure_result is None:
+        if not may_wait and _are_free(fold.dimensions).any():
+            raise WouldScanError(scan)
+        scan()
+    result, fold.erasure_result = fold.erasure_result, None
+    if isinstance(result, DamagedError):
+        raise result
+    assert result is not None, "the scan has a result"
+    fold.dimensions = result
     fold.erased = fold.month_records.erased = erased
     if fold.changes_from_ns < TIME_END_NS:
         # No change could take an amount away any more. The account's last change may be timed ahead.
@@ -62,8 +88,7 @@ def without_erased_values(
     """
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
-    is_free = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
-    is_free &= values[:, DimensionValue.SINCE] != REPLACED
+    is_free = _are_free(dimensions)
     if not is_free.any():
         return dimensions
     is_used = np.zeros(VALUES + len(values), np.bool_)
@@ -90,10 +115,21 @@ def without_erased_values(
     return _with_texts(dimensions, replacements) if replacements else dimensions
 
 
+def _are_free(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
+    """Return which values belong to free dimensions, and aren't replaced yet."""
+    arrays = dimensions.arrays
+    values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
+    is_free: npt.NDArray[np.bool_] = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
+    is_free &= values[:, DimensionValue.SINCE] != REPLACED
+    return is_free
+
+
 def _kept_combos(fold: Fold, erased: Erased) -> Ints:
-    """Return the combinations in all of a fold's cells of accounts that aren't erased."""
+    """Return the combinations of accounts that aren't erased: at least those of metrics with free dimensions."""
+    slots = np.unique(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
+    days_in_files = (spilled_copies(fold, 2 * slot) for slot in slots.tolist())
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
-    for state in everywhere(fold, ALL_DAYS, -(2**63), 2**63 - 1):
+    for state in itertools.chain([fold.state.arrays], *days_in_files):
         count = int(state.counters[Counters.CELLS])
         for first in range(0, count, _CELLS_MAX):
             has_combo[combos_of_others(state.cells[first : min(first + _CELLS_MAX, count)], erased)] = True

@@ -55,6 +55,7 @@ from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
 from tallymark_store.fold.unit_files import SpilledFiles
 from tallymark_store.fold.wanted_units import UnitLister
+from tallymark_store.wal.errors import DamagedError
 from tallymark_store.wal.pages import PageCheck
 
 Ints = npt.NDArray[np.int64]
@@ -101,6 +102,7 @@ class Fold:
         month_records: what is kept of ended months besides cells. A snapshot lacks them: a checkpoint lists their files.
         corrections: and the events that they have taken out.
         erased: the erased accounts; `erased_values.erase` adds to them.
+        erasure_result: what a thread has found for the erasure at `applied`: the new dimensions, or damage.
         amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and never changed.
     """
 
@@ -117,6 +119,7 @@ class Fold:
         self.alerts = content.alerts
         self.corrections = content.corrections
         self.erased = content.erased
+        self.erasure_result: Dimensions | DamagedError | None = None
         self.amounts_end = content.amounts_end
         self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
         self.billings = Billings(hash_seed)

@@ -21,7 +21,6 @@ from tallymark_store.fold.state_arrays import StateArrays
 from tallymark_store.fold.unit_files import UNIT_RECORDS_MAX
 
 ALL = -1  # in place of a kind
-ALL_DAYS = -2  # likewise; periods of files that mix months come too
 _COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # records of files that a scan copies at once
 _HIGHEST = 2**63 - 1
 
@@ -47,7 +46,7 @@ def spilled_copies(
     spilled = fold.state.spilled
     numbers = range(len(spilled.files)) if kind == ALL else spilled.overlapping(kind & 1, first, end)
     files = [spilled.files[number] for number in numbers]
-    ranges = [(0, file.records) if kind < 0 else file.records_of(kind) for file in files]
+    ranges = [(0, file.records) if kind == ALL else file.records_of(kind) for file in files]
     longest = max([stop - start for start, stop in ranges], default=0)
     if not longest:
         return

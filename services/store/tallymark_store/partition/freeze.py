@@ -7,6 +7,9 @@ the judge continue; reads wait.
 Only one function at a time holds a partition's totals, and it first folds the committed records, so the fold makes progress however
 many functions run in a row. A read that waits for one function doesn't also wait for the next.
 
+The fold's own scan for an erasure is the exception. The function whose turn it is may be waiting for that record, so the scan
+takes no turn, and may run beside the function.
+
 The threads are dedicated to this work, and no more functions run than there are threads, so a function never holds totals while it
 waits for a thread.
 """
@@ -37,23 +40,26 @@ class TotalsHold:
         self._partition = partition
         self._lock = asyncio.Lock()
         self._released = asyncio.Event()  # of the present hold
+        self._readers = 0  # threads that read the totals now
 
     @contextlib.asynccontextmanager
     async def taken(self) -> AsyncIterator[None]:
-        """Keep others from holding the totals in the block. The fold goes on until `run`."""
+        """Keep other functions from holding the totals in the block. The fold goes on until `run`."""
         async with self._lock:
             yield
 
     async def run(self, running: Awaitable[T]) -> T:
-        """Hold the totals until `running` has ended, also where the caller is cancelled. Call it inside `taken`."""
-        assert self._lock.locked(), "the hold is taken"
+        """Hold the totals until `running` has ended, also where the caller is cancelled. All but the fold call it inside `taken`."""
+        self._readers += 1
         self._partition.fold.state.held = True
         self._released.clear()
         try:
             return await to_the_end(running)
         finally:
-            self._partition.fold.state.held = False
-            self._released.set()  # reads that wait come before the next function
+            self._readers -= 1
+            if not self._readers:
+                self._partition.fold.state.held = False
+                self._released.set()  # reads that wait come before the next function
 
     async def wait(self) -> None:
         """Wait until nobody holds the totals; nobody will for the rest of this turn of the loop."""

@@ -76,7 +76,7 @@ class Partition:
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
         self.refusals = Refusals()
-        # Whether a thread loads the cells that the next records bring back from files.
+        # Whether a thread reads cells for the next records: those that come back from files, or all for an erasure.
         self.is_loading = False
         self.loaded_end = 0  # the cells of the next run were loaded, as far as its records end here
         self.restrictions: Restrictions | None = None  # while the store's memory is nearly full
@@ -168,7 +168,7 @@ class Partition:
     def fold_items(self, items: Sequence[FoldItem], check: PageCheck | None = None) -> None:
         """Fold the next committed records, which this store has appended: one, or several event batches that make a run.
 
-        `check` is as in `Fold.apply`.
+        `check` is as in `Fold.apply`. With it, an erasure may raise `WouldScanError`.
         """
         if len(items) > 1:
             self._fold_run(record_runs.of_items(items), check)
@@ -186,7 +186,7 @@ class Partition:
         elif isinstance(item.control, LedgerChange):
             mark_ledger_change(self.fold, item.control, item.base_offset)
         elif isinstance(item.control, NamesChange):
-            self._fold_names(item.control, item.base_offset, item.append_ns)
+            self._fold_names(item.control, item.base_offset, item.append_ns, check)
         elif len(item.data):
             self.fold.apply(
                 as_array(item.data),
@@ -198,9 +198,9 @@ class Partition:
             )
         self._advance(item.end_offset, item.append_ns)
 
-    def _fold_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
+    def _fold_names(self, change: NamesChange, offset: int, append_ns: int, check: PageCheck | None) -> None:
         if change.erased:
-            erased_values.erase(self.fold, change.erased, offset, append_ns)
+            erased_values.erase(self.fold, change.erased, offset, append_ns, may_wait=check is None)
 
     def _fold_run(self, run: Run, check: PageCheck | None) -> None:
         self.fold.apply_run(run.data, run.columns, run.places, check)
@@ -224,7 +224,7 @@ class Partition:
 
         Raises:
             RemoteProtocolError: the record makes no sense to this version.
-            WouldWaitError: of `check`, as in `Fold.apply`. The judge's state has the record, and the fold doesn't.
+            WouldWaitError: with `check`, as in `fold_items`. The judge's state has the record, and the fold doesn't.
         """
         assert meta.base_offset == self.applied, "records are folded in order"
         view = self._placed(meta, body, columns)
@@ -245,7 +245,7 @@ class Partition:
         elif meta.kind == RecordKind.THRESHOLDS:
             self.fold.put_reached(decode_reached(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.NAMES and self.judged.erased.end > meta.base_offset:
-            self._fold_names(decode_names(body.tobytes()), meta.base_offset, meta.append_ns)
+            self._fold_names(decode_names(body.tobytes()), meta.base_offset, meta.append_ns, check)
         self._advance(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 

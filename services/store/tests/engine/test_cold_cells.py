@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
 
 import pytest
 
 from tallymark_protocol.messages import StoreAlerts, StoreRealtime, StoreTotals
+from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema
 from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
 from tallymark_store.checkpoints import spiller
+from tallymark_store.fold import Fold, erased_values
 from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.alert_files import AlertFile
 from tallymark_store.fold.cell_months import Ages
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.fold.units import BLOCK_BYTES, BLOCK_RECORDS
 from tallymark_store.fold.wanted_units import WantedUnits
-from tallymark_store.wal.errors import WouldWaitError
+from tallymark_store.partition.account_names import NamesChange
+from tallymark_store.wal.errors import DamagedError, WouldWaitError
 
 from ..checkpoints.test_aging import SUM, Years, start_of
 from ..cluster_driver import Cluster
@@ -145,6 +152,84 @@ async def test_appends_go_on_while_the_fold_waits_for_its_cells(monkeypatch: pyt
         may_go_on.set()
         assert await count == 3
         await cluster.check_digests()
+    finally:
+        may_go_on.set()
+        await cluster.close()
+
+
+def texts_of(fold: Fold) -> bytes:
+    return fold.dimensions.snapshot()["dimension_pool"].tobytes()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_an_erasure_reads_files_only_in_the_scan_that_it_hands_out(is_damaged: bool) -> None:
+    """The files are damaged either before the scan, or after it."""
+    years = Years()
+    events = [
+        event(account, "sum", value=1, time=start_of(0), properties={"k": text})
+        for account, text in ((1, "private"), (1, "shared"), (2, "shared"))
+    ]
+    years.append(0, events, [(8, 0, years.time_ns, 3, 0)], years.time_ns)
+    years.sync()
+    years.age(3)
+    fold = years.fold
+    erase = partial(erased_values.erase, fold, [1], fold.applied, years.time_ns, may_wait=False)
+    if is_damaged:
+        assert damage_others(years, [])
+    with pytest.raises(erased_values.WouldScanError) as raised:
+        erase()
+    raised.value.wait()
+    assert b"private" in texts_of(fold)
+    assert damage_others(years, [])
+    with pytest.raises(DamagedError) if is_damaged else nullcontext():
+        erase()
+    assert (b"private" in texts_of(fold), fold.erased.offset_of(1) < 0) == (is_damaged, is_damaged)
+    assert b"shared" in texts_of(fold)
+
+
+@pytest.mark.ci
+async def test_appends_and_checkpoints_go_on_while_threads_scan_for_an_erasure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A digest has taken its turn, and waits for the erasure. All replicas end as a recount of their logs does."""
+    may_go_on, kept_combos = threading.Event(), erased_values._kept_combos
+
+    def slowly(*args: Any) -> Any:
+        assert threading.current_thread() is not threading.main_thread()
+        may_go_on.wait(30)
+        return kept_combos(*args)
+
+    monkeypatch.setattr(erased_values, "_kept_combos", slowly)
+    monkeypatch.setattr(spiller, "POLL_S", 0.01)
+    cluster = Cluster(lease_ttl_s=3.0, ages=Ages(interval_ns=10**7))
+    await cluster.create(MetricSchema(code="sum", agg_type=AggType.SUM, filters=[DimensionFilter(key="k")]))
+    await cluster.start()
+    try:
+        old_ns = cluster.clock.now_ns() - 200 * DAY
+        used = ((1, "private"), (1, "shared"), (2, "shared"))
+        await cluster.append_anywhere(
+            [event(one, "sum", value=1, time=old_ns, properties={"k": text}) for one, text in used], (1, 1)
+        )
+        partitions = [node.store.partitions[0] for node in cluster.nodes.values()]
+        await cluster.until(lambda: all(one.fold.state.spilled_cell_count >= 5 for one in partitions))
+        name = await cluster.wait_leader()
+        store = cluster.nodes[name].store
+        led = store.partitions[0]
+        store.control_records.append_names(led, NamesChange(forgotten=[1], erased=[1]))
+        await cluster.until(lambda: all(one.is_loading and one.fold.state.held for one in partitions))
+        await cluster.append_anywhere([event(2, "sum", value=1)], (1, 2))
+        async with store.folding.held(led) as run:
+            await run(partial(snapshot_of, led.fold))
+        assert led.fold.state.held
+        digest = asyncio.ensure_future(store.folding.digest(led))
+        await cluster.append_anywhere([event(2, "sum", value=1)], (1, 3))
+        assert not digest.done()
+        may_go_on.set()
+        await digest
+        assert await cluster.count(name, 2) == 2
+        await cluster.check_digests()
+        for one in partitions:
+            assert (b"private" in texts_of(one.fold), b"shared" in texts_of(one.fold)) == (False, True)
     finally:
         may_go_on.set()
         await cluster.close()
