@@ -293,8 +293,8 @@ class WalWriter:
         """Raise LogFullError or LogBusyError if there is no room for new events with such a payload.
 
         A leader asks before it judges events. It is refused earlier than `append` refuses, so that followers have room
-        for the events that a leader has taken. Without `may_wait`, this raises WouldWaitError where `append` would wait
-        until the next segment is prepared.
+        for the events that a leader has taken. Without `may_wait`, this raises WouldWaitError shortly before `append`
+        would wait until the next segment is prepared.
         """
         if self.buffer_bytes and self.buffer_bytes + payload_bytes > self._buffer_bytes_max:
             raise self._busy()
@@ -310,7 +310,8 @@ class WalWriter:
                 if start + record_bytes(payload_bytes) + reserve + left > self._limit:
                     raise LogFullError(self.segments.full_reason)
         elif not may_wait and not self.segments.ready:
-            reserve = marker_bytes(len(self.partitions) + MARKER_SLACK) + self._left_by[RecordKind.EVENTS]
+            reserve = marker_bytes(len(self.partitions) + MARKER_SLACK)
+            reserve += left_by_new_events(self.segment_bytes)  # for the records that can't be parked
             if (
                 align(self._position) + GROUP_HEADER_BYTES + record_bytes(payload_bytes) + reserve
                 > self._limit

@@ -1,5 +1,6 @@
 """The write-ahead log in use: appending, reading, rolling over, running full, truncating, checkpointing."""
 
+import contextlib
 import errno
 import threading
 
@@ -718,6 +719,17 @@ def test_new_events_leave_the_wait_for_the_next_segment_to_a_thread():
     assert not wal.segments.ready
     raised.value.wait()
     wal.check_room(wal.segment_bytes, may_wait=False)
+
+
+def test_other_records_need_no_new_segment_while_new_events_wait_for_one():
+    wal, _ = reopen(MemoryDisk())
+    put(wal, 1, b"begins the segment")
+    with contextlib.suppress(WouldWaitError):
+        for _ in range(wal.segment_bytes):
+            wal.check_room(8, may_wait=False)
+            put(wal, 1, bytes(8))
+    put(wal, 1, bytes(300), kind=RecordKind.LEDGER)
+    assert len(wal.segments.numbers()) == 1
 
 
 def test_a_slow_disk_is_left_to_the_thread(monkeypatch):
