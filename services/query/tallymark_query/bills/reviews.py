@@ -2,6 +2,8 @@
 
 A store refuses adjustments that were computed before another review of the account, and keeps an account marked if it changed
 after the review read it. Any number of query nodes can therefore review concurrently, and may crash at any step.
+
+A refused review reads only that page again. If it began anew, two reviews of several months could refuse each other for ever.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ T = TypeVar("T")
 
 # After an instant, within which the bill ends that has it.
 _BILLED_NS: Final = 35 * DAY_NS + MARGIN_NS
-_ATTEMPTS_MAX: Final = 5
+_ATTEMPTS_MAX: Final = 20  # at one page; each concurrent review may cause a refusal
 _READ_S: Final = 30.0  # for each page of a review that no caller's time bounds
 
 
@@ -60,7 +62,7 @@ class Reviews:
     def __init__(self, around: Surroundings, reader: BillReader) -> None:
         self._around = around
         self._reader = reader
-        self._running: dict[tuple[int, str], asyncio.Task[int]] = {}  # by partition and operation
+        self._running: dict[tuple[int, str], asyncio.Task[None]] = {}  # by partition and operation
 
     async def close(self) -> None:
         """Stop the reviews of whole partitions."""
@@ -76,13 +78,8 @@ class Reviews:
         for account in sorted({one for payer in accounts for one in (payer, *joins.joined_into(payer))}):
             by_partition.setdefault(self._reader.home(account), []).append(account)
         for partition, own in by_partition.items():
-            for _ in range(_ATTEMPTS_MAX):
-                if await _Review(self._around, self._reader, operation).of_marks(
-                    partition, await self._marks(partition, MarksGet(own))
-                ):
-                    break
-            else:
-                raise _overtaken()
+            found = await self._marks(partition, MarksGet(own))
+            await _Review(self._around, self._reader, operation).of_marks(partition, found)
 
     async def of_partition(self, partition: int, operation: str = "") -> None:
         """Make the adjustments that a partition's marks call for. The work goes on if the caller gives up."""
@@ -99,33 +96,30 @@ class Reviews:
             if is_last:
                 return
 
-    def _ended(self, key: tuple[int, str], task: asyncio.Task[int]) -> None:
+    def _ended(self, key: tuple[int, str], task: asyncio.Task[None]) -> None:
         del self._running[key]
         if not task.cancelled() and task.exception() is not None:
             _log.info("partition %d: a review of closed bills has failed: %s", key[0], task.exception())
 
-    async def _all(self, partition: int, operation: str) -> int:
-        after, conflicts = -1, 0
-        while conflicts < _ATTEMPTS_MAX:
+    async def _all(self, partition: int, operation: str) -> None:
+        after = -1
+        while True:
             with with_deadline(_READ_S):
                 found = await self._marks(partition, MarksGet(None, after))
             review = _Review(self._around, self._reader, operation, seconds=_READ_S)
-            if found.marks:
-                is_done = await review.of_marks(partition, found)
-                after = max(found.marks) if is_done else after
-            elif found.of_all is None or await review.of_all(partition, found):
-                return after
-            else:
-                is_done = False
-            conflicts = 0 if is_done else conflicts + 1
-        raise _overtaken()
+            if not found.marks:
+                break
+            await review.of_marks(partition, found)
+            after = max(found.marks)
+        if found.of_all is not None:
+            await review.of_all(partition, found)
 
     async def _marks(self, partition: int, call: MarksGet) -> MarksResult:
         return await self._around.asking.ask(partition, StoreBills(partition, call), MarksResult)
 
 
 class _Review:
-    """One attempt. Its methods return False where another review has come between a read and its record.
+    """The review of the marks that one answer of a store has.
 
     Args:
         around: the cluster.
@@ -143,12 +137,12 @@ class _Review:
         self._seconds = seconds
         self._joins = Joins()
         self._left: set[int] = set()  # accounts whose bills can't be reviewed at present
-        self._is_overtaken = False
+        self._recorded: set[int] = set()  # joined accounts that this review has named in a `BillsAdjust`
 
-    async def of_marks(self, partition: int, found: MarksResult) -> bool:
+    async def of_marks(self, partition: int, found: MarksResult) -> None:
         """Review the bills in which some marked accounts count."""
         if not found.marks:
-            return True
+            return
         with with_deadline(self._seconds):
             joins = self._joins = await self._around.final_joins()
         targets: dict[int, dict[int, Mark]] = {}  # by partition and account
@@ -170,11 +164,9 @@ class _Review:
                         number, BillsRead(QueryBills(month_spec(month)), View.REVIEW, accounts), marks
                     )
                     accounts = [one for one in accounts if after is not None and one > after]
-        if not self._is_overtaken:
-            done = [one for one in found.marks if self._left.isdisjoint((one, *joins.payers(one)))]
-            if done:
-                await self._change(partition, MarksClear(found.as_of, done))
-        return not self._is_overtaken
+        done = [one for one in found.marks if self._left.isdisjoint((one, *joins.payers(one)))]
+        if done:
+            await self._change(partition, MarksClear(found.as_of, done))
 
     def _months(
         self, marks: Mapping[int, Mark], ends: Mapping[int, int], closed: Sequence[int]
@@ -192,7 +184,7 @@ class _Review:
                 found.setdefault(month, []).append(account)
         return found
 
-    async def of_all(self, partition: int, found: MarksResult) -> bool:
+    async def of_all(self, partition: int, found: MarksResult) -> None:
         """Review all closed bills of a partition from the time of its mark on, and those of others in which its accounts count."""
         mark = found.of_all
         assert mark is not None, "a load has marked all accounts"
@@ -202,16 +194,30 @@ class _Review:
         await self.of_marks(partition, msgspec.structs.replace(found, marks=joined, ends={}))
         for month in [one for one in found.months if one >= _first_month(mark)]:
             after: int | None = -1
-            while after is not None and not self._is_overtaken:
+            while after is not None:
                 after = await self._compare(
                     partition, BillsRead(QueryBills(month_spec(month)), View.REVIEW, None, after), mark
                 )
-        if not self._is_overtaken:
-            await self._change(partition, MarksClear(found.as_of, None, sorted(self._left)))
-        return not self._is_overtaken
+        await self._change(partition, MarksClear(found.as_of, None, sorted(self._left)))
 
     async def _compare(self, partition: int, read: BillsRead, marks: Mark | Mapping[int, Mark]) -> int | None:
         """Read bills, and store their adjustments. Return after which account the next page begins."""
+        for _ in range(_ATTEMPTS_MAX):
+            page, lines = await self._read(partition, read, marks)
+            # The store of a payer doesn't see the marks of joined accounts go, so it needs a record even without adjustments.
+            # One is enough, stored or refused: from then on, the store refuses all reviews that have read before this one.
+            joined = self._joins.accounts.intersection(bill.account_id for bill in page.bills)
+            accounts = {line.change.account_id for line in lines} | (joined - self._recorded)
+            self._recorded |= joined
+            call = BillsAdjust(page.stored.as_of, sorted(accounts), lines)
+            if not accounts or not (await self._change(partition, call)).refused:
+                return page.stored.after
+        raise UnavailableError("other nodes keep reviewing the same bills: call again")
+
+    async def _read(
+        self, partition: int, read: BillsRead, marks: Mark | Mapping[int, Mark]
+    ) -> tuple[Page, list[AdjustmentLine]]:
+        """Return bills, and the adjustments that they lack."""
         with with_deadline(self._seconds):
             revision = await self._around.operations_revision()
             page = await self._reader.read(partition, read, self._joins)
@@ -224,14 +230,7 @@ class _Review:
             lines = await self._adjustments(
                 page, marks, [bill for bill in page.bills if not is_busy(bill.account_id)]
             )
-        # No record tells a payer that the marks of its joined accounts are gone.
-        accounts = {line.change.account_id for line in lines} | self._joins.accounts.intersection(
-            bill.account_id for bill in page.bills
-        )
-        if accounts:
-            changed = await self._change(partition, BillsAdjust(page.stored.as_of, sorted(accounts), lines))
-            self._is_overtaken |= bool(changed.refused)
-        return page.stored.after
+        return page, lines
 
     async def _adjustments(
         self, page: Page, marks: Mark | Mapping[int, Mark], bills: list[BillInfo]
@@ -276,7 +275,3 @@ class _Review:
 def _first_month(mark: Mark) -> int:
     """Return the first month whose bills a mark may concern. A bill is named by the clocks of its own zone."""
     return month_number(mark.since_ns - MARGIN_NS)
-
-
-def _overtaken() -> UnavailableError:
-    return UnavailableError("other nodes keep reviewing the same bills: call again")
