@@ -150,6 +150,15 @@ class Marks(msgspec.Struct, dict=True):
                 self.accounts.get(account, _UNMARKED), reviewed=offset
             )
 
+    def note_adjustment(self, account: int, as_of: int, offset: int) -> None:
+        """Mark an account again if its adjustment was computed before its last cause. Only from rules 13 on.
+
+        Another review may have seen that cause without the adjustment. It must not clear the mark.
+        """
+        marked = max(self.accounts.get(account, _UNMARKED).marked, self.of_all.marked)
+        if marked >= as_of and (mark := self.due(account)) is not None:
+            self.mark(account, mark, offset, until_ns=self.ends_of([account]).get(account, TIME_END_NS))
+
     def clear(self, change: MarksClear, offset: int) -> None:
         """Take in the record that forgets marks."""
         for kept in change.kept:

@@ -78,6 +78,8 @@ class Bills(msgspec.Struct):
             self.closed.add_closing(change, append_ns)
         elif isinstance(change, BillsAdjust):
             marks.note_review(change.accounts, offset)
+            for made in change.adjustments if adjustments.has_records else ():
+                marks.note_adjustment(made.change.account_id, change.as_of, offset)
             adjustments.add(change.adjustments, place, append_ns)
         elif isinstance(change, LinesFinal):
             for line in change.lines:

@@ -1,7 +1,11 @@
 """The marks of accounts whose closed bills may have changed."""
 
-from tallymark_protocol.messages import Mark, MarksClear
+import pytest
+
+from tallymark_protocol.messages import AdjustmentLine, BillsAdjust, Mark, MarksClear, TotalChange
+from tallymark_store.fold import Fold
 from tallymark_store.fold.bill_marks import Marks
+from tallymark_store.fold.rules import VERSION, RaiseVersion
 
 LATE = Mark(50, 50)
 
@@ -32,3 +36,18 @@ def test_forgetting_keeps_due_marks_and_distrusts_earlier_reads() -> None:
     assert marks.due(1) is None
     marks.mark_again([1], 10, 40, 22)
     assert marks.due(1) == Mark(40, 40)
+
+
+@pytest.mark.parametrize("marked", [1, None])
+@pytest.mark.parametrize(("read_at", "stays_due"), [(10, True), (11, False)])
+def test_an_adjustment_that_was_computed_before_a_change_is_reviewed_again(
+    marked, read_at, stays_due
+) -> None:
+    """A change at offset 10 takes an earlier one back. A review after it finds no difference, and clears the mark."""
+    fold = Fold(0)
+    fold.put_rules(RaiseVersion(VERSION), 0, 0)
+    fold.bills.marks.mark(marked, LATE, 10)
+    line = AdjustmentLine("", TotalChange(1, "calls", 0, 100, None, None, 1, is_sealed=True), "", False, 0)
+    fold.put_correction(BillsAdjust(read_at, [1], [line]), 11, 0)
+    fold.put_correction(MarksClear(11, marked and [marked]), 12, 0)
+    assert fold.bills.marks.due(1) == (LATE if stays_due else None)
