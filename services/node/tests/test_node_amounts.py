@@ -403,6 +403,13 @@ def test_time_alone_reaches_thresholds(client, create, code):
     assert client.query_realtime(1, code).alert_flags == 1
 
 
+def test_a_period_with_changes_says_which_thresholds_it_has_reached(client, create, code):
+    create(AggType.TIME_AVERAGE, thresholds=[AlertThreshold(code="ten", value=10)])
+    client.ingest([Event(1, code, 35, START), Event(1, code, 1, START + (9 * 24 + 1) * HOUR)])
+    wait_for(lambda: client.list_alerts(metric_code=code))
+    assert client.query(1, code, day(9)).alert_flags == 1
+
+
 def test_an_amount_from_an_earlier_period_reaches_a_threshold(client, create, code):
     create(AggType.TIME_AVERAGE, thresholds=[AlertThreshold(code="ten", value=10, recurring=True)])
     client.ingest([Event(1, code, 35, START), Event(2, code, 9, START)])

@@ -51,7 +51,9 @@ def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> St
         return Stats(alert_flags=alert_flags)
     if counted.is_over_time:
         total, moment = int128.join_words(lo, hi), moment_of(low, high, last)
-        return ChangeStats(count, total, last_event_at=time, last_offset=offset, moment=moment)
+        return ChangeStats(
+            count, total, last_event_at=time, last_offset=offset, alert_flags=alert_flags, moment=moment
+        )
     if not counted.has_values:
         return Stats(count=count, last_event_at=time, last_offset=offset, alert_flags=alert_flags)
     return Stats(count, int128.join_words(lo, hi), low, high, last, time, offset, alert_flags=alert_flags)
