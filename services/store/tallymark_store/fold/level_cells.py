@@ -40,7 +40,9 @@ def keep_levels(fold: FoldCells, rules: LogRules) -> None:
     if not slots or levels_until_ns(fold) or state.counters[Counters.CHANGES_FROM] == TIME_END_NS:
         return
     _add(fold, None, state.cell_rows)
-    for kind in (2 * slot + is_period for slot in slots for is_period in (0, 1)):
+    # Most cells are days, and only those with dimensions have level cells.
+    days = [2 * slot for slot in slots if fold.schemas.record(slot).schema.filters]
+    for kind in sorted([*days, *(2 * slot + 1 for slot in slots)]):
         for copy in spilled_copies(fold, kind):
             _add(fold, copy.cells, int(copy.counters[Counters.CELLS]))
 

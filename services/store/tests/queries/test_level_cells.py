@@ -14,12 +14,14 @@ from tallymark_protocol.arithmetic.quotients import held_of
 from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.messages import Filter, Row, StoreRealtime, StoreTotals
 from tallymark_protocol.model import AggType, MetricSchema, PeriodType
+from tallymark_store.fold import level_cells
 from tallymark_store.fold.active_accounts import active_accounts
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.level_cells import LEVEL_START
 from tallymark_store.fold.rules import BILLS, LEVEL_CELLS, RaiseVersion
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 
+from ..fold.test_unit_files import spill
 from ..payload_builder import event
 from ..reads_helpers import ACCOUNTS, BASE, DAY, DIMENSIONS, END, HOUR, PARTITION, Log
 
@@ -113,6 +115,21 @@ def test_totals_are_those_of_a_log_without_level_cells(seed):
     for schema in SCHEMAS:
         running = StoreRealtime(PARTITION, schema.code, rng.choice(ACCOUNTS))
         assert upgraded.reads.realtime(running, NOW) == without.reads.realtime(running, NOW)
+
+
+def test_an_upgrade_reads_the_spilled_days_only_of_metrics_with_dimensions(monkeypatch):
+    upgraded, new, changes = new_log(BILLS), new_log(LEVEL_CELLS), random_changes(random.Random(1))
+    for log in (upgraded, new):
+        log.append(changes, NOW)
+    assert spill(upgraded.fold, 1.0, NOW, 1_000)
+    kinds, copies = [], level_cells.spilled_copies
+    monkeypatch.setattr(
+        level_cells, "spilled_copies", lambda fold, kind: kinds.append(kind) or copies(fold, kind)
+    )
+    for log in (upgraded, new):
+        log.fold.put_rules(RaiseVersion(LEVEL_CELLS), log.fold.applied, NOW)
+    assert digest_of(upgraded.fold) == digest_of(new.fold)
+    assert [SCHEMAS[kind // 2].code for kind in kinds if not kind % 2] == ["monthly", "ever"]
 
 
 def test_a_level_needs_no_cell_of_an_earlier_month():
