@@ -16,7 +16,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Cut
-from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.boundaries import DAY_NS, month_of
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC
 from tallymark_store.fold import units
 
 Ints = npt.NDArray[np.int64]
@@ -54,8 +55,7 @@ def bounds_of(key: int) -> tuple[int, int, int]:
 
 def month_start(time_ns: int) -> int:
     """Return the start of the UTC month that has an instant; 0 for instants before 1970."""
-    month = np.datetime64(max(time_ns, 0), "ns").astype("datetime64[M]")
-    return int(month.astype("datetime64[ns]").astype(np.int64))
+    return month_of(min(max(time_ns, 0), TIME_END_NS - 1), UTC).start_ns
 
 
 class Ages(msgspec.Struct, frozen=True):
