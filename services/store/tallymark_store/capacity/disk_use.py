@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.manifests import Manifests
 
 if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
@@ -16,33 +14,13 @@ KINDS: Final = ("log", "checkpoints", "event_ids", "month_files", "archive")
 _OF_MONTHS: Final = (*checkpoint.SPILLED, checkpoint.MONTH, checkpoint.TEXTS)
 
 
-class CheckpointSizes:
-    """The sizes of the files that checkpoints list. A listed file never changes, so each is opened once.
-
-    Args:
-        folder_of: returns the folder of a partition's checkpoint.
-    """
-
-    def __init__(self, folder_of: Callable[[int], Disk]) -> None:
-        self._folder_of = folder_of
-        self._sizes: dict[tuple[int, str], int] = {}  # by partition and name
-
-    def count(self, names: Mapping[int, Sequence[str]]) -> dict[str, int]:
-        """Return by kind the bytes of some files of each partition. Waits for the disk, and raises DiskError."""
-        sizes = {}
-        for number, listed in names.items():
-            for name in listed:
-                with contextlib.suppress(FileMissingError):  # a newer checkpoint has replaced it
-                    sizes[number, name] = self._sizes.get((number, name)) or self._size_of(number, name)
-        self._sizes = sizes
-        kinds = {"checkpoints": 0, "event_ids": 0, "month_files": 0}
-        for (_, name), size in sizes.items():
+def checkpoint_bytes(manifests: Manifests) -> dict[str, int]:
+    """Return by kind the bytes of the files that checkpoints list, as of the last `Manifests.measure`."""
+    kinds = {"checkpoints": 0, "event_ids": 0, "month_files": 0}
+    for number in manifests:
+        for name, size in manifests.sizes(number).items():
             kinds[_kind_of(name)] += size
-        return kinds
-
-    def _size_of(self, number: int, name: str) -> int:
-        with contextlib.closing(self._folder_of(number).open(name)) as file:
-            return file.size()
+    return kinds
 
 
 def _kind_of(name: str) -> str:

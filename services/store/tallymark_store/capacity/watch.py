@@ -21,7 +21,6 @@ from tallymark_store.capacity import disk_use, forecast, rules
 from tallymark_store.capacity.known_accounts import find_accounts
 from tallymark_store.capacity.memory_use import UNSPILLABLE, MemoryUse, count_memory
 from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
-from tallymark_store.checkpoints.checkpoint import files_of
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.engine.poll_interval import Pace, steps_of
 from tallymark_store.engine.ports import Ports
@@ -80,7 +79,6 @@ class CapacityWatch:
         self._use_room = use_room
         self._spawn = spawn
         self._samples = self._saved = Samples()
-        self._checkpoint_sizes = disk_use.CheckpointSizes(manifests.folder)
         self._disk_lock = asyncio.Lock()
         self._measuring: asyncio.Future[None] | None = None  # for calls of the status
         # As of the last measurement of the disk and the machine. A size is 0 while it isn't known.
@@ -222,16 +220,16 @@ class CapacityWatch:
 
     async def _measure_disk(self) -> None:
         """Measure the files, the free space and the process."""
-        names = {number: files_of(manifest) for number, manifest in self._manifests.items()}
-        await self._ports.offload(self._measure, names)
+        await self._ports.offload(self._measure)
+        await self._manifests.measure()
+        self._files |= disk_use.checkpoint_bytes(self._manifests)
         self._files["log"] = self._store.wal.total_bytes
         self._files["archive"] = disk_use.archive_bytes(self._archiving.archiver)
 
-    def _measure(self, names: dict[int, list[str]]) -> None:
+    def _measure(self) -> None:
         self._process_bytes, self._machine_bytes = self._ports.machine_memory()
         try:
             self.free_bytes = self._disk.free_bytes()
-            self._files.update(self._checkpoint_sizes.count(names))
         except DiskError:
             self.free_bytes = -1
 

@@ -7,7 +7,6 @@ partition needs is dropped (`log_recycler`). Files of event ids are merged concu
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Collection
 
@@ -88,7 +87,6 @@ class Checkpointer:
         self._interval_ns = int(interval_s * 1e9)
         self._events_max = events_max
         self._log_bytes_max = log_bytes_max
-        self._offload = offload
         self._ids = IdSpilling(store, manifests, id_budget, damage, offload)
         self._partitions = PartitionCheckpoints(
             store, manifests, self._ids, archiving=archiving, offload=offload
@@ -110,7 +108,6 @@ class Checkpointer:
         self._owed_ns: dict[int, int] = {}
         # By partition: so long after the last checkpoint, any record makes another one due.
         self._asked: dict[int, int] = {}
-        self._state_files: dict[int, tuple[str, int]] = {}  # by partition: the newest one's name and bytes
 
     def ask(self, number: int) -> None:
         """Make a partition's checkpoint due as soon as it has a new record: files are to be deleted."""
@@ -130,7 +127,7 @@ class Checkpointer:
         pace = Pace(self._store)
         while True:
             await pace.pause(POLL_S, self.count)
-            await self._measure_state_files()
+            await self._manifests.measure()
             standings = self._standings()
             numbers: list[int] | None = self._due(standings)
             is_idle = not any(standing.events for standing in standings.values())
@@ -165,15 +162,6 @@ class Checkpointer:
         except Exception as error:
             _log.warning("no checkpoint could be taken before the stop: %r", error)
 
-    async def _measure_state_files(self) -> None:
-        for number, manifest in list(self._manifests.items()):
-            name = manifest.state_file
-            if self._state_files.get(number, ("", 0))[0] != name:
-                size = 0  # of a file that can't be opened: the next checkpoint comes early
-                with contextlib.suppress(DiskError):
-                    size = await self._offload(_size_of, self._manifests.folder(number), name)
-                self._state_files[number] = name, size
-
     def _standings(self) -> dict[int, Standing]:
         now_ns = self._clock.monotonic_ns()
         return {
@@ -188,13 +176,13 @@ class Checkpointer:
         offsets = (0 if manifest is None else manifest.offset, tried)
         # A copy that began anew may be behind the checkpoint of the old copy.
         last = max([offset for offset in offsets if offset <= partition.applied], default=0)
-        fold = partition.fold
+        fold, sizes = partition.fold, self._manifests.sizes(partition.partition)
         return Standing(
             events=partition.applied - last,
             waited_ns=now_ns - began_ns,
             cells=fold.state.cell_count - fold.state.spilled_cell_count,
             log_bytes=self._log_bytes_from(partition, last),
-            state_bytes=self._state_files.get(partition.partition, ("", 0))[1],
+            state_bytes=0 if manifest is None else sizes.get(manifest.state_file, 0),
             pending_bytes=fold.month_records.pending_bytes,
         )
 
@@ -270,8 +258,3 @@ class Checkpointer:
             self.count += 1
             self.finished_ns = self._clock.monotonic_ns()
             self.took_ns = self.finished_ns - began_ns
-
-
-def _size_of(disk: Disk, name: str) -> int:
-    with contextlib.closing(disk.open(name)) as file:
-        return file.size()

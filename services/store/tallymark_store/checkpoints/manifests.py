@@ -51,6 +51,8 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._offload = offload
         # By partition: a manifest whose publishing has failed. The disk has this manifest or the old one.
         self._unsure: dict[int, tuple[Partition, checkpoint.Manifest]] = {}
+        # By partition: the manifest that was last measured, and the bytes of its files by name.
+        self._sizes: dict[int, tuple[checkpoint.Manifest, dict[str, int]]] = {}
 
     def __getitem__(self, number: int) -> checkpoint.Manifest:
         return self._newest[number]
@@ -67,6 +69,23 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
 
     def _is_here(self, partition: Partition) -> bool:
         return self._partitions.get(partition.partition) is partition
+
+    # ------------------------------------------------------------ sizes
+
+    async def measure(self) -> None:
+        """Have a thread find the sizes of newly listed files. A listed file never changes, so each is opened once."""
+        for number, manifest in list(self._newest.items()):
+            measured, known = self._sizes.get(number, (None, {}))
+            if measured is not manifest:
+                names = checkpoint.files_of(manifest)
+                self._sizes[number] = (
+                    manifest,
+                    await self._offload(_sizes_of, self.folder(number), names, known),
+                )
+
+    def sizes(self, number: int) -> Mapping[str, int]:
+        """Return by name the bytes of a partition's files at the last `measure`, without those that couldn't be opened."""
+        return self._sizes[number][1] if number in self._sizes else {}
 
     # ------------------------------------------------------------ publishing
 
@@ -202,3 +221,12 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
     def forget(self, number: int) -> None:
         """List no checkpoint of a partition, whose log begins with a snapshot from now on. Files stay until then."""
         self._newest.pop(number, None)
+
+
+def _sizes_of(disk: Disk, names: list[str], known: Mapping[str, int]) -> dict[str, int]:
+    sizes = {name: known[name] for name in names if name in known}
+    for name in names:
+        if name not in sizes:  # a newer checkpoint may have removed the file
+            with contextlib.suppress(DiskError), contextlib.closing(disk.open(name)) as file:
+                sizes[name] = file.size()
+    return sizes
