@@ -61,6 +61,11 @@ class MovedCredits:
                         reached.add(join.account_id)
                     await self._compare(join)
 
+    async def catch_up(self) -> None:
+        """Move the differences of all joins at once. A test clock asks for that. Raises TallymarkError."""
+        for join in await self._joins.with_moved_credits():
+            await self._compare(join)
+
     async def _poll(self) -> None:
         pause_s, done = _POLL_S, 0  # differences may have been waiting while no gateway ran
         while True:

@@ -122,6 +122,7 @@ class GatewayServer(HandlerBase):
         self.cluster = self._calls.cluster
         self.test_clock = self._calls.test_clock
         self.retention = self._calls.retention
+        self.moved_credits = self._calls.moved_credits
         self.bills = BillSchedule(clock, coordinator, self._calls.runner.connected, config.close_after_days)
         self._unimeter = UnimeterCalls(
             config.unimeter, guard.access, lambda: self.address, self._stores.nodes.inside
@@ -160,7 +161,7 @@ class GatewayServer(HandlerBase):
             self.cluster.watch()
         self.bills.start()
         self.retention.start()
-        self._calls.moved_credits.start()
+        self.moved_credits.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
         """Take nothing new, answer everything in flight (up to the deadline), then stop. Call it once."""
@@ -168,7 +169,7 @@ class GatewayServer(HandlerBase):
             await self.test_clock.close()
         await self.bills.close()
         await self.retention.close()
-        await self._calls.moved_credits.close()
+        await self.moved_credits.close()
         await self._calls.runner.close()
         await self._calls.audit_log.close()
         await self._server.close(deadline_s=deadline_s)

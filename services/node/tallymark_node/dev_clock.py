@@ -76,6 +76,7 @@ async def do_due_work(
     next_closing_ns = partial(bills.next_closing_ns, partial(due_work.bill_end_after, parts))
     await asyncio.wait_for(api.catch_up(), WAIT_S)
     await due_work.catch_up(parts)
+    await gateway.moved_credits.catch_up()
     await asyncio.wait_for(bills.review(), WAIT_S)
     # A closing on other days would find only bills that a backdated change has made: the last stop takes those.
     if stop.is_last or next_closing_ns() <= clock.now_ns():

@@ -23,6 +23,7 @@ from tallymark import (
 )
 from tallymark_api import limits as api_limits
 from tallymark_ingest import clock_watchers
+from tallymark_ingest.moved_credits import MovedCredits
 from tallymark_node import dev, processes, run
 from tallymark_node.backup.keys import check_free
 from tallymark_node.config import Settings
@@ -242,3 +243,20 @@ async def test_a_subscription_at_the_stand_in_begins_at_the_test_clocks_time(tmp
             await client.advance_clock(months=1)
             (subscription,) = await client.subscriptions(f"a{month}")
             assert subscription.started_at.month == month
+
+
+@pytest.mark.ci
+async def test_moved_credits_follow_a_late_event_before_a_bill_closes(tmp_path, monkeypatch):
+    monkeypatch.setattr(MovedCredits, "start", lambda _: None)  # a poll could come in time by chance
+    own = settings(tmp_path, test_clock="2027-01-20", close_after_days=3)
+    async with dev.running(own) as node, AsyncClient(node.address) as client:
+        await client.metrics.create(CALLS)
+        await client.features.create(Feature("api", [Draw("calls")]))
+        await client.grant("branch", "api", 500, starts_at="2027-01-01T00:00:00Z")
+        await client.ingest(Event("acme", "calls", 0))
+        await client.accounts.join("branch", into="acme")
+        late = Event("branch", "calls", 130, "2027-01-02T00:00:00Z")
+        await client.ingest([Event("acme", "calls", 600), late])
+        await client.advance_clock(to="2027-02-05")
+        bill = await client.bill("acme", "2027-01")
+        assert (bill.state, sum(line.over for line in bill.features)) == ("closed", 230)
