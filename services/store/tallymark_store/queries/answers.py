@@ -58,7 +58,7 @@ from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccou
 from tallymark_store.queries.counted_accounts import CountedAccountsRead, Member
 from tallymark_store.queries.counted_events import CountedEvents, as_corrected
 from tallymark_store.queries.counted_parts import CountedTotals
-from tallymark_store.queries.deleted_months import check_period
+from tallymark_store.queries.deleted_months import check_period, naming_horizon
 from tallymark_store.queries.held_accounts import AllChanges, HeldAccountsRead, rows_for
 from tallymark_store.queries.held_amounts import HeldAmounts, members_of
 from tallymark_store.queries.questions import Questions, check_account, filters_of_part
@@ -372,19 +372,20 @@ class Reads:
         if slot is not None and parts:
             listed = [slot, *(part_slot for part_slot, part in parts if not part.subtracts)]
             wanted = [schemas.record(one).uid for one in listed]
-        scan = EventsScan(
-            self._source,
-            account=request.account_id,
-            metric=metric,
-            start_ns=request.start_ns,
-            end_ns=request.end_ns,
-            applied=min(self._fold.applied, max(request.end_offset, 0)),
-            from_offset=request.from_offset,
-            limit=request.limit,
-            archived=self._archive(),
-            wanted=wanted,
-            event_ids=request.event_ids,
-        )
+        with naming_horizon(self._fold):
+            scan = EventsScan(
+                self._source,
+                account=request.account_id,
+                metric=metric,
+                start_ns=request.start_ns,
+                end_ns=request.end_ns,
+                applied=min(self._fold.applied, max(request.end_offset, 0)),
+                from_offset=request.from_offset,
+                limit=request.limit,
+                archived=self._archive(),
+                wanted=wanted,
+                event_ids=request.event_ids,
+            )
         shown = None if metric is not None else CountedEvents(self._fold.schemas, request.metric_code).shown
         as_of, corrections = self._fold.applied, self._fold.corrections.as_now()
         if request.unsealed:

@@ -1,17 +1,20 @@
 """Refuses reads that need cells or raw events which retention has deleted (ADR 52).
 
-A read is judged by its plan, not by its range: a period that ends after the horizon is answered, wherever it begins.
+A read is judged by its plan, not by its range: a period that ends after the horizon is answered, wherever it begins. So is a
+range from before the partition's first event, because its plan is empty.
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import BucketPlan
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_store.fold import Fold
 from tallymark_store.fold.late_events import earliest_of_load
 
@@ -60,6 +63,21 @@ def plan_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | N
     if _begins_before(others, *_DAYS, kept_ns):
         return horizons.days_deleted_error(kept_ns)
     return None
+
+
+@contextlib.contextmanager
+def naming_horizon(fold: Fold) -> Iterator[None]:
+    """Replace the archive's error for dropped events by the error of retention, if their months are deleted.
+
+    The archive doesn't know why it has dropped events, and its error says that their totals are kept.
+    """
+    try:
+        yield
+    except InvalidRequestError as error:
+        horizons, end_ns = fold.rules.horizons, error.details.get("end_ns")
+        if error.code == ErrorCode.EVENTS_DROPPED and type(end_ns) is int and end_ns <= horizons.start_ns:
+            raise horizons.deleted_error() from error
+        raise
 
 
 def _begins_before(plan: IntArray, start: int, end: int, time_ns: int) -> bool:
