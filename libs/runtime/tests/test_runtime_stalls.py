@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import sys
 import threading
 
 import pytest
@@ -60,12 +61,42 @@ def test_a_stall_is_counted_with_the_module_that_held_the_loop():
 @pytest.mark.ci
 def test_a_sample_leaves_no_frames_for_the_garbage_collector():
     """Frames of other threads hold large arrays."""
+    code = stalls._sample_of.__wrapped__.__code__
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         stalls._sample_of(None, False)
         gc.collect()
-        assert [one for one in gc.garbage if getattr(one, "f_code", None) is stalls._sample_of.__code__] == []
+        assert [one for one in gc.garbage if getattr(one, "f_code", None) is code] == []
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
+
+
+def test_no_collection_runs_while_a_sample_reads_another_thread():
+    """A collection lets that thread go on, and Python 3.11 then reads frames that are gone."""
+    is_deep, stop, in_sample = threading.Event(), threading.Event(), []
+
+    def wait_at(depth):
+        if depth:
+            return wait_at(depth - 1)
+        is_deep.set()
+        return stop.wait()
+
+    def note(_phase, _info):
+        in_sample.append(sys._getframe(1).f_code is stalls._module_of.__code__)
+
+    thread, thresholds = threading.Thread(target=wait_at, args=(100,)), gc.get_threshold()
+    thread.start()
+    is_deep.wait()
+    gc.callbacks.append(note)
+    gc.set_threshold(10, 10**6)
+    try:
+        stalls._sample_of(None, False)
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(note)
+        stop.set()
+        thread.join()
+    assert not any(in_sample)
+    assert gc.isenabled()
