@@ -32,11 +32,13 @@ from tallymark import (
     TallymarkError,
 )
 from tallymark_core.layouts import Cell
+from tallymark_ingest import audit_log
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.fold.cells import PERIOD
 from tallymark_store.verify.recount import all_cells
 
 from .test_node_move import Site, command, verified
+from .test_node_operations import _records_at
 
 __all__ = ["endpoint"]
 
@@ -529,3 +531,27 @@ async def test_a_sender_holds_its_unreported_usage_and_goes_on_after_a_deletion(
         await client.senders.resume(sender.id, start=at(2027, 8))
         await client.advance_clock(days=2)
         assert (await status(site))["retention"].startswith("keeps days from 2027-05")
+
+
+async def test_old_entries_of_the_audit_log_stay_when_they_leave_the_coordinator(tmp_path: Path, monkeypatch):
+    """They become events, which are timed before the earliest change that retention allows."""
+    async with Site(tmp_path, test_clock="2027-01-01", retain_daily_months=3) as site:
+        client = site.client
+        await client.metrics.create(SCHEMAS[0])
+        await client.advance_clock(to=at(2027, 6, 5))
+        for number in range(1, 6):
+            assert (await client.ingest(Event("acme", "calls", 1, at(2027, number, 2)))).ok
+            await client.close_bills(f"2027-{number:02}")
+        await client.advance_clock(days=2)
+        before = await listed(client.operations.list())
+
+        monkeypatch.setattr(audit_log, "KEPT_RECORDS", 0)
+        monkeypatch.setattr(audit_log, "_MOVED_AT_ONCE", 1)
+        await client.metrics.create(SCHEMAS[1])
+        async with asyncio.timeout(30):
+            while await _records_at(site.node):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert (await listed(client.operations.list()))[1:] == before
+        (rejected,) = (await client.ingest(Event("acme", "calls", 1, at(2027, 1, 2)))).rejected
+        assert rejected.reason is Reason.PERIOD_SEALED
+    await verified(site.data)

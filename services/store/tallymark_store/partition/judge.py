@@ -40,9 +40,10 @@ from tallymark_protocol.chunks.payload import (
     COLUMNS,
     OK,
 )
-from tallymark_protocol.chunks.single_events import sent_times
+from tallymark_protocol.chunks.single_events import metric_numbers, sent_times
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
+from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
 from tallymark_store.partition import inherited_chunks, late_events, repeats, sealed_changes, together
 from tallymark_store.partition.corrected_voids import refuse_corrected
@@ -461,7 +462,10 @@ def _barred(
         barred *= _PERIOD_SEALED
     if earliest_ns:
         times = sent_times(payload, columns)
-        barred[(times < earliest_ns) & (times != TIME_ABSENT)] = _PERIOD_SEALED
+        is_early = (times < earliest_ns) & (times != TIME_ABSENT)
+        if is_early.any():  # an entry of the audit log may leave the coordinator years after its time
+            is_entry = slots[metric_numbers(payload, columns)] == schemas.slot_of(AUDIT_CODE)
+            barred[is_early & ~is_entry] = _PERIOD_SEALED
     if without_memory is not None:
         barred[without_memory & (barred == 0)] = _MEMORY_FULL
     return barred
