@@ -24,6 +24,8 @@ from tallymark_node.config import Settings
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.object_stores.targets import FolderTarget
 
+from .test_node_move import command
+
 pytestmark = pytest.mark.ci
 
 
@@ -91,6 +93,9 @@ async def test_a_damaged_old_file_is_reported_and_replaced_from_a_backup(tmp_pat
         assert (await client.ingest(Event("acme", "calls", 10))).ok
 
     (copy,) = backups.rglob(f"*{file.name}")
+    output = await command("check", "data", "--data-dir", data, status=1)
+    assert f"objects/{copy.parent.name}/<checksum>-<length>-<name>" in output
+    assert "is refused" not in output
     shutil.copyfile(copy, file)
     async with running(data) as (node, client):
         assert await warnings_of(node) == []

@@ -61,6 +61,16 @@ def counted_again(partition: int) -> str:
     )
 
 
+def checkpoint_file_lost(partition: int) -> str:
+    """Return advice for a damaged file of old months, totals or alerts, if the log's beginning is gone."""
+    return (
+        f"partition {partition}: a backup may have each damaged file, as "
+        f"objects/checkpoint-{partition:04d}/<checksum>-<length>-<name>: copy it here under its name while "
+        f"the server is stopped, and verify again. Then nothing is lost. If other stores have replicas, "
+        f"just start this store: they restore it. If no backup has the file, {_RESTORE}"
+    )
+
+
 def archived_again(partition: int) -> str:
     """Return advice for a damaged archive beside a whole log."""
     return (

@@ -40,6 +40,7 @@ class PartitionCheck:
         self._number = number
         self._scratch = directory.scratch
         self._is_damaged = found.is_damaged(number)
+        self._corrupt_blocks = 0  # in files that never change, so that a backup's copy can replace them
         self._disk = directory.disk
         self._checkpoints = f"{directory.prefix}checkpoints/{folder(number)}"
         self._archive = f"{directory.prefix}archive/{folder(number)}"
@@ -58,13 +59,14 @@ class PartitionCheck:
         running = self._restored()
         index = self._wal.partitions.get(self._number)
         is_sound = self._report.count == count
+        is_mendable = not self._is_damaged and 0 < self._corrupt_blocks == self._report.count - count
         recounted: Partition | None = None
         if self._is_damaged or index is None:
             if index is not None:
                 self._report.note(f"partition {self._number} was not recounted: its log is damaged")
         elif index.log_start == 0:
             recounted = self._recounted(running)
-        elif running is None:
+        elif running is None and not is_mendable:
             self._report.find(
                 f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier state",
                 file=self._checkpoints,
@@ -73,6 +75,8 @@ class PartitionCheck:
         if running is None and recounted is not None:
             if not is_sound:
                 self._report.advise(advice.counted_again(self._number))
+        elif is_mendable and index is not None and index.log_start > 0:
+            self._report.advise(advice.checkpoint_file_lost(self._number))
         elif self._is_damaged or not is_sound or (running is None and index is not None):
             # Where a checkpoint can be used, it says that the log has lost something.
             self._directory.refuse(self._number)
@@ -191,7 +195,8 @@ class PartitionCheck:
             self._report.looked_at(
                 "month files" if isinstance(file, MonthFile) else "files of cells and alerts"
             )
-        return self._report.count == count
+        self._corrupt_blocks = self._report.count - count
+        return not self._corrupt_blocks
 
     # ------------------------------------------------------------ the log from its first record
 
@@ -420,7 +425,7 @@ class PartitionCheck:
                 )
             if report.count > count:
                 report.advise(advice.DEFECT)
-            if manifest.dropped:
+            if gone.skipped:
                 report.note(
                     f"partition {number}: totals of {gone.skipped} billing periods were compared by event count "
                     f"only, as raw events of {', '.join(item.metric for item in manifest.dropped)} were dropped"
