@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -28,6 +29,7 @@ from tallymark_store.archive.retention import Rule, coarse, cutoff_ns, is_due, s
 from tallymark_store.fold.schemas import DAY_NS
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.archived_files import Dropped
+from tallymark_store.queries.scan.archived_rows import check_not_dropped
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.verify.archived_files import ArchiveFiles
 from tallymark_store.verify.findings import Report
@@ -643,3 +645,15 @@ def test_rewritten_files_are_merged() -> None:
     assert made.name == manifests.file_name(files[0].start_offset, files[1].end_offset)
     assert made.rows == swept.file.rows + files[1].rows
     assert made.rewritten == 0
+
+
+def test_a_refusal_names_a_time_behind_the_dropped_events_of_all_metrics() -> None:
+    dropped = [Dropped(f"m{uid}", uid, 1, 0, end_ns, 0, 10, 100) for uid, end_ns in enumerate((20, 50, 30))]
+    archived: Any = SimpleNamespace(dropped=dropped)
+
+    def check(start_ns: int) -> None:
+        check_not_dropped(archived, None, np.array([start_ns]), np.array([TIME_END_NS]), (0, 10), else_ask="")
+
+    with pytest.raises(InvalidRequestError) as caught:
+        check(0)
+    check(caught.value.details["end_ns"])

@@ -252,7 +252,9 @@ def check_not_dropped(
     Raises:
         InvalidRequestError: a needed event may have been dropped.
     """
-    for item in () if archived is None else archived.dropped:
+    dropped = () if archived is None else archived.dropped
+    # The latest first, so that a query from the time that the error names needs no other dropped events.
+    for item in sorted(dropped, key=lambda one: -one.end_ns):
         if uids is not None and item.metric_uid not in uids:
             continue
         if item.start_offset >= offsets[1] or item.end_offset <= offsets[0]:
