@@ -32,7 +32,6 @@ spec:
         - alert: MemoryFull
           expr: tallymark_store_memory_full > 0
           annotations: {summary: "{{ $labels.instance }} refuses new accounts and values: memory_bytes is used up"}
-        # The store decides when to warn, so `tallymark status` shows the same causes, with their figures.
         - alert: MemoryRunsOut
           expr: tallymark_store_capacity_warning{cause=~"memory_high|memory_growth|memory_setting|process_memory"} > 0
           for: 10m

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 import msgspec
 
+from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import (
     BillInfo,
@@ -21,8 +21,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.account_months import is_monthly
 from tallymark_protocol.totals.part_sums import sum_of_parts
-
-GROUPS_MAX: Final = 10_000  # of a line, that a closed bill keeps
+from tallymark_protocol.wire.codec import encode
 
 
 def keys_for(source: LineSource, group_by: Sequence[str] | None) -> list[str]:
@@ -93,3 +92,14 @@ def joint_mark(one: Mark, other: Mark) -> Mark:
         one.correction if is_same else "",
         one.is_revert and is_same,
     )
+
+
+def within_limit(usage: Sequence[UsageLine]) -> list[UsageLine]:
+    """Return a bill's lines, of which the largest have lost their groups if all take more than `BILL_BYTES_MAX`."""
+    lines, sizes = list(usage), [len(encode(line)) for line in usage]
+    excess = sum(sizes) - limits.BILL_BYTES_MAX
+    for position in sorted(range(len(lines)), key=lambda one: -sizes[one]):
+        if excess > 0 and lines[position].groups:
+            lines[position] = msgspec.structs.replace(lines[position], groups=None)
+            excess -= sizes[position] - len(encode(lines[position]))
+    return lines

@@ -7,6 +7,7 @@ differences       computes an adjustment: the line's current value, minus the cl
 plan_differences  the same for plan lines
 reviews           finds the adjustments that are due
 senders           determines the part of an adjustment that a sender reports
+call_parts        splits closed bills and adjustments into calls that a store accepts
 dependencies      reads joins, operations and senders from the coordinator
 month_close       the steps that close a month
 """

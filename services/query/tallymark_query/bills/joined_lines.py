@@ -39,7 +39,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.names import to_spec
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins, is_joinable
-from tallymark_protocol.totals.bill_lines import GROUPS_MAX, is_used
+from tallymark_protocol.totals.bill_lines import is_used
 from tallymark_protocol.totals.part_sums import sum_of_parts
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query import statements
@@ -109,7 +109,7 @@ class JoinedLines:
             if keys:
                 groups = await self._groups_of_sets(account, question, record)
         assert found.total is not None, "each part was asked for"
-        is_kept = groups is not None and (view is View.SHOWN or len(groups) <= GROUPS_MAX)
+        is_kept = groups is not None and (view is View.SHOWN or len(groups) <= limits.BILL_GROUPS_MAX)
         return UsageLine(
             line.uid,
             line.start_ns,

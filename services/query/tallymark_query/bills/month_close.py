@@ -30,6 +30,7 @@ from tallymark_protocol.periods.bill_periods import month_bounds, month_spec
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import is_empty
+from tallymark_query.bills.call_parts import parts_of_bills
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.reader import BillReader, Page
 
@@ -135,10 +136,11 @@ class Closing:
         call = BillsStore(
             month, page.stored.as_of, page.stored.sources, plain, settled.get(partition, []), joined
         )
-        if (await self._change(partition, call)).refused:
-            raise UnavailableError(
-                "some of the bills were closed, or their period changed, after they were read"
-            )
+        for part in parts_of_bills(call):
+            if (await self._change(partition, part)).refused:
+                raise UnavailableError(
+                    "some of the bills were closed, or their period changed, after they were read"
+                )
 
     async def _change(self, partition: int, call: BillsStore | BillsChange) -> BillsChanged:
         return await self._around.asking.ask(partition, StoreBills(partition, call), BillsChanged)

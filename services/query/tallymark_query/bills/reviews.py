@@ -39,6 +39,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import joint_mark
+from tallymark_query.bills.call_parts import parts_of_adjustments
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.differences import due_adjustments
 from tallymark_query.bills.plan_differences import divided
@@ -209,8 +210,8 @@ class _Review:
             joined = self._joins.accounts.intersection(bill.account_id for bill in page.bills)
             accounts = {line.change.account_id for line in lines} | (joined - self._recorded)
             self._recorded |= joined
-            call = BillsAdjust(page.stored.as_of, sorted(accounts), lines)
-            if not accounts or not (await self._change(partition, call)).refused:
+            parts = parts_of_adjustments(BillsAdjust(page.stored.as_of, sorted(accounts), lines))
+            if not accounts or not any([(await self._change(partition, one)).refused for one in parts]):
                 return page.stored.after
         raise UnavailableError("other nodes keep reviewing the same bills: call again")
 

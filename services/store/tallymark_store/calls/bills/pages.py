@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from tallymark_framing.turns import Turns
+from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
@@ -39,11 +40,13 @@ from tallymark_protocol.totals.bill_lines import (
     keys_for,
     regrouped,
     spans_periods,
+    within_limit,
 )
+from tallymark_protocol.wire.codec import encode
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
 from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_lines
 from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed
-from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
+from tallymark_store.calls.bills.usage_lines import UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.frozen_plan_lines import frozen_lines
 from tallymark_store.fold.parts import counting
@@ -56,6 +59,7 @@ from tallymark_store.partition.partition import Partition
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
 _BILLS_A_TURN: Final = 3  # of one account
 _PAGE_S: Final = 1.0  # after which a page takes no further account
+_PAGE_BYTES: Final = 3 * 1024 * 1024  # of usage lines and adjustments; likewise
 _ZERO: Final = int128.ZERO
 
 
@@ -92,7 +96,7 @@ class BillsPage:
         self._stored_sources = self._stored.sources
         self._accounts: list[int] = []
         self._months: dict[int, tuple[AccountMonths, list[Layout]]] = {}  # by account, from `_usage_slots`
-        self._rows = 0
+        self._bytes = 0  # as `_PAGE_BYTES` counts them
         self._turns = Turns()
         ledger = partition.judged.ledger
         self._ended = EndedMonths(ledger, partition.fold.month_records)
@@ -126,7 +130,7 @@ class BillsPage:
                 )
             if not done % _ACCOUNTS_A_TURN:
                 await asyncio.sleep(0)
-            if done < len(self._accounts) and (self._rows > ROWS_MAX or loop.time() > until_s):
+            if done < len(self._accounts) and (self._bytes > _PAGE_BYTES or loop.time() > until_s):
                 has_more = True
                 break
         accounts, marks = self._accounts[:done], fold.bills.marks
@@ -220,7 +224,9 @@ class BillsPage:
                 msgspec.structs.replace(bill, open_ns=0 if last is None else last.end_ns) for bill in found
             ]
         bills += found
-        adjustments += own
+        if own:
+            adjustments += own
+            self._bytes += len(encode(own))
 
     def _is_before_mark(self, account: int, layouts: list[Layout]) -> bool:
         """Return whether all lines of some bills end before the change that an account is reviewed for.
@@ -355,7 +361,9 @@ class BillsPage:
                     msgspec.structs.replace(line, is_corrected=(line.uid, line.start_ns) in corrected)
                     for line in usage
                 ]
-            self._rows += sum(len(line.groups) for line in usage if line.groups)
+            self._bytes += (size := len(encode(usage)))
+            if size > limits.BILL_BYTES_MAX and view is not View.SHOWN:
+                usage = within_limit(usage)
         features, present = self._feature_lines(account, layout.features, keeps_empty=keeps_empty)
         if closed is not None:
             first_ns = self._fold.rules.horizons.reviewed_ns  # the layout lacks earlier lines
@@ -406,7 +414,7 @@ class BillsPage:
                 only is None or line.start_ns in only
             ):
                 usage.append(regrouped(line, source.keys, self._keys(source)) if line.groups else line)
-                self._rows += len(usage[-1].groups or ())
+        self._bytes += len(encode(usage))
         features = [
             one
             for one in stored.features

@@ -14,7 +14,7 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsRead, Row, StoreTotals, TotalsResult, UsageLine, View
-from tallymark_protocol.totals.bill_lines import GROUPS_MAX, has_usage, keys_for, total_of_groups
+from tallymark_protocol.totals.bill_lines import has_usage, keys_for, total_of_groups
 from tallymark_store.calls.bills.cell_lines import LineCells
 from tallymark_store.calls.bills.layouts import Slot, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
@@ -188,7 +188,7 @@ class UsageLines:
                 if stats and is_used
                 else None
             )
-        if stats is None or stats.alert_flags or len(rows) > GROUPS_MAX:
+        if stats is None or stats.alert_flags or len(rows) > limits.BILL_GROUPS_MAX:
             return line if has_usage(line := self._line(slot, rows, self._keys(slot))) else None
         return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, rows)
 
@@ -249,7 +249,7 @@ class UsageLines:
         if not keys:
             return UsageLine(uid, slot.start_ns, slot.end_ns, rows[0].stats, slot.is_sealed)
         groups = [row for row in rows if row.stats.count or row.stats.held or any(row.stats.sum)]
-        is_kept = self._read.view is View.SHOWN or len(groups) <= GROUPS_MAX
+        is_kept = self._read.view is View.SHOWN or len(groups) <= limits.BILL_GROUPS_MAX
         stats = total_of_groups(groups, self._ordered)
         return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, groups if is_kept else None)
 
