@@ -141,6 +141,27 @@ async def test_a_client_that_hangs_delays_one_stop(tmp_path, monkeypatch):
 
 
 @pytest.mark.ci
+async def test_a_client_follows_the_clock_after_a_watch_has_timed_out(tmp_path, monkeypatch):
+    watch, failed = clock_watchers.ClockWatchers.watch, set()
+
+    async def late_once(self, connection, call):
+        if call.seen and connection not in failed:
+            failed.add(connection)
+            raise TimeoutError
+        return await watch(self, connection, call)
+
+    monkeypatch.setattr(clock_watchers.ClockWatchers, "watch", late_once)
+    async with (
+        dev.running(settings(tmp_path, test_clock="2027-01-01")) as node,
+        AsyncClient(node.address) as client,
+    ):
+        await client.metrics.create(CALLS)
+        await client.advance_clock(months=1)
+        assert failed
+        assert (await client.ingest(Event("acme", "calls", 1))).n_stored == 1
+
+
+@pytest.mark.ci
 async def test_over_http_one_route_moves_the_clock_and_a_clients_own_times_follow_it(tmp_path):
     async with (
         dev.running(settings(tmp_path, test_clock="2040-01-01")) as node,

@@ -263,7 +263,12 @@ class Gateways(LinkOwner):
             while link is self.link:
                 began_ns, reply = self._clock_ns(), Reply(self._loop)
                 link.request(reply, _CALL, encode(ClockWatch(seen)), timeout_s=_WATCH_SECONDS)
-                found = decode(ClockTime, (await reply.future).body)
+                try:
+                    found = decode(ClockTime, (await reply.future).body)
+                except TallymarkError as error:
+                    if error.code == ErrorCode.TIMEOUT:  # a busy server has missed the end of the wait
+                        continue
+                    raise
                 if found.announcement != seen and self._on_test_clock is not None:
                     await self._on_test_clock()
                 self._offset_ns, seen = found.now_ns - found.waited_ns - began_ns, found.announcement
@@ -403,7 +408,8 @@ class Gateways(LinkOwner):
             deadline = self._loop.time() + CONNECT_TIMEOUT
             began_ns = self._clock_ns()
             self.topology = await self.call(GetTopology(), Topology, deadline)
-            if self.topology.now_ns:
+            # The watch of a test clock may have brought a later time meanwhile.
+            if self.topology.now_ns and not self.has_test_clock:
                 self._offset_ns = self.topology.now_ns - began_ns
         except TallymarkError as error:
             self.error = error  # the old topology stays
