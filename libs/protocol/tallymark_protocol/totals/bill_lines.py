@@ -21,7 +21,6 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.account_months import is_monthly
 from tallymark_protocol.totals.part_sums import sum_of_parts
-from tallymark_protocol.wire.codec import encode
 
 
 def keys_for(source: LineSource, group_by: Sequence[str] | None) -> list[str]:
@@ -96,10 +95,10 @@ def joint_mark(one: Mark, other: Mark) -> Mark:
 
 def within_limit(usage: Sequence[UsageLine]) -> list[UsageLine]:
     """Return a bill's lines, of which the largest have lost their groups if all take more than `BILL_BYTES_MAX`."""
-    lines, sizes = list(usage), [len(encode(line)) for line in usage]
+    lines, sizes = list(usage), [len(msgspec.msgpack.encode(line)) for line in usage]
     excess = sum(sizes) - limits.BILL_BYTES_MAX
     for position in sorted(range(len(lines)), key=lambda one: -sizes[one]):
         if excess > 0 and lines[position].groups:
             lines[position] = msgspec.structs.replace(lines[position], groups=None)
-            excess -= sizes[position] - len(encode(lines[position]))
+            excess -= sizes[position] - len(msgspec.msgpack.encode(lines[position]))
     return lines
