@@ -189,7 +189,7 @@ class Tables:
 
     def annexes_of(self, rows: npt.NDArray[Any]) -> Rows:
         """Return a copy of the annexes of some grants."""
-        found: Rows = self._annexes.array[self._annex_rows.array[rows]]
+        found: Rows = self._annexes.array.take(self._annex_rows.array[rows])
         return found
 
     def write_annex(self, row: int, name: str, value: Any) -> None:
@@ -423,12 +423,14 @@ class Tables:
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
         changes = changes[(changes["row"] >= 0) & (changes["row"] < count)]
         changed, firsts = np.unique(changes["row"], return_index=True)
-        rows = np.union1d(np.flatnonzero(are_set[self._annex_rows.array[:count]]), changed)
+        are_wanted = are_set[self._annex_rows.array[:count]]
+        are_wanted[changed] = True
+        rows = np.flatnonzero(are_wanted)
         annexes = self.annexes_of(rows)
         annexes[rows.searchsorted(changed)] = changes["before"][_ANNEX_FIELDS][firsts]
         found = np.zeros(len(rows), KEPT_ANNEX)
         found["row"], found[_ANNEX_FIELDS] = rows, annexes
-        return found[_are_set(annexes)]
+        return found.compress(_are_set(annexes))
 
     def earlier_months(self, applied: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
