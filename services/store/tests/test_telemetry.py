@@ -15,7 +15,7 @@ from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_runtime.monitoring.telemetry import Telemetry
 from tallymark_runtime.system.clock import ManualClock
 from tallymark_store.archive.partition_archive import Counters
-from tallymark_store.engine.appends import count_judged
+from tallymark_store.engine.append_requests import count_judged
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.readiness import store_problem

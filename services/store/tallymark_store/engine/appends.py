@@ -22,9 +22,8 @@ import functools
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
-import google_crc32c
 import msgspec
 import numpy as np
 
@@ -34,31 +33,31 @@ from tallymark_framing.write_turns import turn_of
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import PAYLOAD_HEADER_BYTES
 from tallymark_protocol.chunks.payload import C_EVENTS, COLUMNS, OK, explain, metric_codes
-from tallymark_protocol.chunks.single_events import account_numbers
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.errors import (
     ErrorCode,
-    Reason,
-    RemoteProtocolError,
     TallymarkError,
     UnavailableError,
     WireError,
 )
-from tallymark_protocol.messages import Appended, AppendHeader, FrameType
+from tallymark_protocol.messages import Appended, FrameType
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
-from tallymark_protocol.wire.codec import decode, encode
-from tallymark_runtime.monitoring.instruments import count_in
-from tallymark_store.engine.own_appends import OwnAppend, with_new_usage
+from tallymark_store.engine.append_requests import (
+    CheckedPayload,
+    FramedAppend,
+    count_judged,
+    may_be_fresh,
+    producers_of,
+    refused_for_memory,
+)
+from tallymark_store.engine.own_appends import with_new_usage
 from tallymark_store.engine.parked_appends import ParkedAppends
-from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import FEATURES, version_for
-from tallymark_store.fold.schemas import PayloadMetrics
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.derived_events import count_again
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array, as_columns
-from tallymark_store.partition.restrictions import Mask
+from tallymark_store.partition.prepared import Bytes, LoggedVerdicts, Prepared, as_array, as_columns
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
 from tallymark_store.partition.takes import chains_of, stale_chains
 from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta
@@ -78,7 +77,6 @@ _EVENTS = int(FrameType.APPEND)
 _EVENT_RECORD = int(RecordKind.EVENTS)
 _TAKES = int(FrameType.APPEND_TAKES)
 _LOOK_UPS = int(FrameType.APPEND_LOOK_UPS)
-_REPEAT = int(Reason.REPEAT)
 _DEPOSED = WireError(
     int(ErrorCode.NOT_LEADER),
     True,
@@ -92,61 +90,6 @@ class _Waiting(msgspec.Struct, frozen=True):
     offset: int  # everything below has to be committed
     request: AppendRequest
     answer: Appended
-
-
-class _Framed:
-    """An append that came as a frame."""
-
-    __slots__ = ("_connection", "_request_id", "header", "kind", "payload")
-
-    def __init__(self, connection: Answering, frame: Frame) -> None:
-        self._connection = connection
-        self._request_id = frame.request_id
-        self.kind = frame.type
-        body = frame.body
-        start = 2 + int.from_bytes(body[:2], "little")
-        self.header = decode(AppendHeader, body[2:start])
-        is_small = len(body) <= limits.FRESH_BYTES_MAX
-        self.payload = body[start:] if is_small else np.frombuffer(body, np.uint8, offset=start)
-        if google_crc32c.value(self.payload) != self.header.checksum:
-            raise RemoteProtocolError("malformed payload: its checksum does not match")
-
-    def appended(self, answer: Appended) -> None:
-        """Send the answer: its type follows that of the request."""
-        self._connection.respond(self._request_id, self.kind + 1, encode(answer))
-
-    def refused(self, error: BaseException | WireError) -> None:
-        """Send the error."""
-        self._connection.respond_error(self._request_id, error)
-
-
-class _Placed(NamedTuple):
-    """A payload that was checked, and what is known of it."""
-
-    data: Bytes
-    columns: Ints
-    metrics: PayloadMetrics
-    second: list[tuple[int, str]]  # see `SecondMetrics.of`
-
-
-def _may_be_fresh(request: AppendRequest, placed: _Placed) -> bool:
-    return request.kind == _EVENTS and not placed.second and len(request.payload) <= limits.FRESH_BYTES_MAX
-
-
-def _without_memory(
-    request: AppendRequest, partition: Partition, placed: _Placed, now_ns: int
-) -> Mask | None:
-    """Return the events that a partition's restrictions refuse; None if there is none."""
-    restrictions, judged = partition.restrictions, partition.judged
-    if restrictions is None:
-        return None
-    if isinstance(request, OwnAppend) and not request.is_restricted:
-        restrictions.admit(account_numbers(placed.data, placed.columns))
-        return None
-    refused = restrictions.refused_events(
-        partition.fold, judged.schemas, placed[:2], placed.metrics.slots, placed.second, judged.stamp(now_ns)
-    )
-    return refused if refused.any() else None
 
 
 class Appends:
@@ -189,7 +132,7 @@ class Appends:
     def on_append(self, connection: Answering, frame: Frame) -> None:
         """Take an APPEND frame; it is answered once, now or after its commit."""
         try:
-            request = _Framed(connection, frame)
+            request = FramedAppend(connection, frame)
         except Exception as error:
             connection.respond_error(frame.request_id, error)
         else:
@@ -254,13 +197,13 @@ class Appends:
         else:
             self._judge(request, partition, placed._replace(second=known), check=check)
 
-    def _place(self, partition: Partition, data: Bytes) -> _Placed:
+    def _place(self, partition: Partition, data: Bytes) -> CheckedPayload:
         columns = np.zeros(COLUMNS, dtype=np.int64)
         status = core.validate_payload(data, len(data), 0, len(data), columns)
         if status != OK:
             raise explain(status, "payload")
         second = self._second_metrics.of(data, columns) if self._second_metrics.are_possible else []
-        return _Placed(data, columns, partition.judged.schemas.metrics_of(data, columns), second)
+        return CheckedPayload(data, columns, partition.judged.schemas.metrics_of(data, columns), second)
 
     def leading(self, number: int) -> Partition:
         """Return a partition that this process leads and may append to.
@@ -290,7 +233,7 @@ class Appends:
         self,
         request: AppendRequest,
         partition: Partition,
-        placed: _Placed | None,
+        placed: CheckedPayload | None,
         at_ns: int = 0,
         check: PageCheck | None = None,
     ) -> bool:
@@ -376,12 +319,12 @@ class Appends:
         request: AppendRequest,
         partition: Partition,
         index: PartitionIndex,
-        placed: _Placed,
+        placed: CheckedPayload,
         now_ns: int,
         check: PageCheck | None,
     ) -> Prepared:
-        payload, without_memory = request.payload, _without_memory(request, partition, placed, now_ns)
-        if partition.restrictions is not None and without_memory is None and _may_be_fresh(request, placed):
+        payload, without_memory = request.payload, refused_for_memory(request, partition, placed, now_ns)
+        if partition.restrictions is not None and without_memory is None and may_be_fresh(request, placed):
             fresh = judge.prepare_fresh(partition, index, bytes(payload), request.header.checksum, now_ns)
             if fresh is not None:
                 return fresh
@@ -420,7 +363,7 @@ class Appends:
         task.add_done_callback(self._running.discard)
 
     def _look_up(
-        self, request: AppendRequest, partition: Partition, placed: _Placed, check: PageCheck | None
+        self, request: AppendRequest, partition: Partition, placed: CheckedPayload, check: PageCheck | None
     ) -> None:
         """Answer what would become of events, and store none."""
         number = partition.partition
@@ -432,7 +375,7 @@ class Appends:
             self._waiting[number].append(_Waiting(index.log_end, request, answer))
 
     def _looked_up(
-        self, partition: Partition, placed: _Placed, checksum: int, check: PageCheck | None = None
+        self, partition: Partition, placed: CheckedPayload, checksum: int, check: PageCheck | None = None
     ) -> Appended:
         number = partition.partition
         index = self._wal.partitions[number]
@@ -577,13 +520,13 @@ class Appends:
 
     def _is_behind_parked(self, request: AppendRequest) -> bool:
         number = request.header.partition
-        return number in self._parked.by_partition and self._parked.has_any(number, _producers_of(request))
+        return number in self._parked.by_partition and self._parked.has_any(number, producers_of(request))
 
     def _park(self, request: AppendRequest, wait: Callable[[], None] | None) -> None:
         def resume(has_waited: bool) -> None:
             self._resume(request, None if has_waited else self._check_pages)
 
-        self._parked.park(request, _producers_of(request), wait, resume)
+        self._parked.park(request, producers_of(request), wait, resume)
 
     def _resume(self, request: AppendRequest, check: PageCheck | None) -> None:
         """Judge or refuse an append, whatever is parked. Raises only WouldWaitError."""
@@ -606,7 +549,7 @@ class Appends:
         view = parse_batch(body, 0, len(body))
         return LoggedVerdicts(meta.base_offset, view.verdicts, view.originals)
 
-    async def _resolve(self, request: AppendRequest, partition: Partition, placed: _Placed) -> None:
+    async def _resolve(self, request: AppendRequest, partition: Partition, placed: CheckedPayload) -> None:
         """Have the codes that the partition lacks read from the coordinator, then judge."""
         records = self._store.control_records
         try:
@@ -634,7 +577,9 @@ class Appends:
         except Exception as error:
             self._refuse(request, error)
 
-    async def _after_recounts(self, request: AppendRequest, partition: Partition, placed: _Placed) -> None:
+    async def _after_recounts(
+        self, request: AppendRequest, partition: Partition, placed: CheckedPayload
+    ) -> None:
         """Judge takes once the balances of all their accounts are exact.
 
         A gateway's other requests wait behind this payload, so it is refused where it would have to wait for a rest.
@@ -688,23 +633,3 @@ class Appends:
         if self._marker is not None:
             self._marker.cancel()
             self._marker = None
-
-
-def _producers_of(request: AppendRequest) -> frozenset[int]:
-    """Return the producers of a payload's chunks; none if it is malformed, for which it is refused anyway."""
-    data, columns = as_array(request.payload), np.zeros(COLUMNS, dtype=np.int64)
-    if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
-        return frozenset()
-    return frozenset(judge.chunk_words(data, columns)[:, 0].tolist())
-
-
-def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:
-    """Count a payload of so many events that was judged, each event under what became of it."""
-    counters.appends += 1
-    counters.stored += prepared.stored
-    if prepared.item is None:
-        count_in(counters.outcomes, _REPEAT, events)
-    elif prepared.item.verdicts is not None:
-        for reason, count in enumerate(np.bincount(prepared.item.verdicts).tolist()):
-            if reason and count:
-                count_in(counters.outcomes, reason, count)

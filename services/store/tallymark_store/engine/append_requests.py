@@ -1,0 +1,111 @@
+"""An append as the leader gets it: its frame, its checked payload, and how it counts for memory and telemetry."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import google_crc32c
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_framing.endpoint import Answering, AppendRequest
+from tallymark_protocol import limits
+from tallymark_protocol.chunks.payload import COLUMNS, OK
+from tallymark_protocol.chunks.single_events import account_numbers
+from tallymark_protocol.errors import (
+    Reason,
+    RemoteProtocolError,
+    WireError,
+)
+from tallymark_protocol.messages import Appended, AppendHeader, FrameType
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_runtime.monitoring.instruments import count_in
+from tallymark_store.engine.own_appends import OwnAppend
+from tallymark_store.engine.store_counters import StoreCounters
+from tallymark_store.fold.schemas import PayloadMetrics
+from tallymark_store.partition import judge
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import Bytes, Ints, Prepared, as_array
+from tallymark_store.partition.restrictions import Mask
+
+if TYPE_CHECKING:
+    from tallymark_protocol.wire.frames import Frame
+
+_EVENTS = int(FrameType.APPEND)
+_REPEAT = int(Reason.REPEAT)
+
+
+class FramedAppend:
+    """An append that came as a frame."""
+
+    __slots__ = ("_connection", "_request_id", "header", "kind", "payload")
+
+    def __init__(self, connection: Answering, frame: Frame) -> None:
+        self._connection = connection
+        self._request_id = frame.request_id
+        self.kind = frame.type
+        body = frame.body
+        start = 2 + int.from_bytes(body[:2], "little")
+        self.header = decode(AppendHeader, body[2:start])
+        is_small = len(body) <= limits.FRESH_BYTES_MAX
+        self.payload = body[start:] if is_small else np.frombuffer(body, np.uint8, offset=start)
+        if google_crc32c.value(self.payload) != self.header.checksum:
+            raise RemoteProtocolError("malformed payload: its checksum does not match")
+
+    def appended(self, answer: Appended) -> None:
+        """Send the answer: its type follows that of the request."""
+        self._connection.respond(self._request_id, self.kind + 1, encode(answer))
+
+    def refused(self, error: BaseException | WireError) -> None:
+        """Send the error."""
+        self._connection.respond_error(self._request_id, error)
+
+
+class CheckedPayload(NamedTuple):
+    """A payload that was checked, and what is known of it."""
+
+    data: Bytes
+    columns: Ints
+    metrics: PayloadMetrics
+    second: list[tuple[int, str]]  # see `SecondMetrics.of`
+
+
+def may_be_fresh(request: AppendRequest, placed: CheckedPayload) -> bool:
+    """Return whether `judge.prepare_fresh` may try a payload."""
+    return request.kind == _EVENTS and not placed.second and len(request.payload) <= limits.FRESH_BYTES_MAX
+
+
+def refused_for_memory(
+    request: AppendRequest, partition: Partition, placed: CheckedPayload, now_ns: int
+) -> Mask | None:
+    """Return the events that a partition's restrictions refuse; None if there is none."""
+    restrictions, judged = partition.restrictions, partition.judged
+    if restrictions is None:
+        return None
+    if isinstance(request, OwnAppend) and not request.is_restricted:
+        restrictions.admit(account_numbers(placed.data, placed.columns))
+        return None
+    refused = restrictions.refused_events(
+        partition.fold, judged.schemas, placed[:2], placed.metrics.slots, placed.second, judged.stamp(now_ns)
+    )
+    return refused if refused.any() else None
+
+
+def producers_of(request: AppendRequest) -> frozenset[int]:
+    """Return the producers of a payload's chunks; none if it is malformed, for which it is refused anyway."""
+    data, columns = as_array(request.payload), np.zeros(COLUMNS, dtype=np.int64)
+    if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
+        return frozenset()
+    return frozenset(judge.chunk_words(data, columns)[:, 0].tolist())
+
+
+def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:
+    """Count a payload of so many events that was judged, each event under what became of it."""
+    counters.appends += 1
+    counters.stored += prepared.stored
+    if prepared.item is None:
+        count_in(counters.outcomes, _REPEAT, events)
+    elif prepared.item.verdicts is not None:
+        for reason, count in enumerate(np.bincount(prepared.item.verdicts).tolist()):
+            if reason and count:
+                count_in(counters.outcomes, reason, count)
