@@ -12,13 +12,12 @@ from typing import Final
 
 import numpy as np
 
-from tallymark import Adjustment, AggType, Draw, Event, Feature, MetricSchema
-from tallymark_bench.billing import store_all
+from tallymark import Adjustment, Event
 from tallymark_bench.server_readings import tree_bytes
 from tallymark_bench.voiding import command_s
 from tallymark_bench.years.business import HOUR_NS, METRICS, Business, month_name, month_start_ns
 from tallymark_bench.years.server import Server, running
-from tallymark_protocol.definitions.features import grant_event, overage_metric
+from tallymark_protocol.definitions.features import overage_metric
 from tallymark_protocol.periods.boundaries import DAY_S
 
 Figures = dict[str, float]
@@ -33,7 +32,6 @@ FIRST_SCREEN: Final = "the first screen, s"
 _SENDERS: Final = 40  # customers whose events change every partition
 _LATE_TOKENS: Final = 9_000
 _OVERAGE: Final = overage_metric("ai")
-_GRANTS_EACH: Final = 10  # of an account
 
 
 async def stored_costs(
@@ -166,23 +164,3 @@ async def daily_writes(data: Path, business: Business, minutes: float) -> float:
             await server.client.ingest(Event(business.account(customer), "calls", id=f"call {second}"))
             await asyncio.sleep(began_s + second + 1 - time.perf_counter())
         return (server.reading("io", "write_bytes") - written) * DAY_S / (time.perf_counter() - began_s)
-
-
-async def memory_of_grants(data: Path, count: int) -> float:
-    """Return the memory that live one-time grants add after a restart, once their events' ids have expired."""
-    accounts, memory = range(1, count // _GRANTS_EACH + 1), []
-    async with running(data, test_clock=f"{month_name(1)}-01") as server:
-        await server.client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM))
-        await server.client.features.create(Feature("credits", draws=[Draw("tokens")]))
-    for rounds in (0, _GRANTS_EACH):
-        async with running(data, archive_interval_seconds=1) as server:
-            for number in range(rounds):
-                grants = [grant_event(one, "credits", 500, id=f"pack {number}") for one in accounts]
-                await store_all(server.client, grants)
-            await server.client.advance_clock(months=3)
-            await store_all(server.client, [Event(one, "tokens") for one in accounts[:_SENDERS]])
-            await server.wait_quiet()
-        async with running(data) as server:
-            await server.wait_quiet()
-            memory.append(1_024 * server.reading("status", "VmRSS"))
-    return memory[1] - memory[0]

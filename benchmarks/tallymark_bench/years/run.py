@@ -124,7 +124,6 @@ def table_of(result: Result) -> list[str]:
 @click.option(
     "--writes", type=float, default=0.0, metavar="MINUTES", help="Also measure the writes of a day."
 )
-@click.option("--grants", type=int, default=0, metavar="COUNT", help="Only measure the memory of grants.")
 @click.option("--keep", type=click.Path(path_type=Path), help="A new folder in which the data stays.")
 def main(
     *,
@@ -133,17 +132,12 @@ def main(
     memory_bytes: int,
     backups: bool,
     writes: float,
-    grants: int,
     keep: Path | None,
 ) -> None:
     """Live through months of a business on the test clock. The status is 1 if a bill or a total is wrong."""
     with contextlib.ExitStack() as stack:
         folder = keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tallymark-bench-")))
         folder.mkdir(exist_ok=keep is None)
-        if grants:
-            memory = asyncio.run(measurements.memory_of_grants(folder / "data", grants))
-            click.echo(f"{grants:,} grants: {memory / MB:.0f} MB")
-            return
         settings: dict[str, object] = {"memory_bytes": memory_bytes}
         plan = Plan(
             accounts=accounts, months=months, has_backups=backups, writes_minutes=writes, settings=settings

@@ -51,6 +51,7 @@ class Metric:
     ROLE: int
     MONTHS: int
     CARRIES_OVER: int
+    IS_AUDIT_LOG: int
     PERIOD: int
     PERIOD_KIND: int
     PERIOD_FIRST: int
@@ -212,6 +213,7 @@ class Counters:
     KEEPS_LEVELS: int
     LEVELS_UNTIL: int
     EARLIEST: int
+    UNCOUNTED_FROM: int
     WORDS: int
 
 class Billing:

@@ -22,6 +22,7 @@ from tallymark_protocol.errors import (
     InvalidRequestError,
     NotFoundError,
     TallymarkError,
+    UnavailableError,
     erased_account,
     error_from_wire,
     to_wire,
@@ -41,7 +42,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.access import Right, hide_others
-from tallymark_protocol.values.identifiers import check_account_id, encode_event_id, partition_of
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.catalogs.erasures import erasure_key
 from tallymark_runtime.catalogs.operations import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
 from tallymark_runtime.cluster.epochs import read_base
@@ -61,6 +62,8 @@ _WIDER: Final = 8
 _REPEATED_NS: Final = (
     7 * DAY_NS
 )  # for which a repeated grant stores the entry that its first attempt has left out
+_COMMIT_POLL_S: Final = 0.005
+_COMMIT_POLLS: Final = 1_000
 _OTHER_KEY: Final = "(another key)"
 
 
@@ -68,10 +71,18 @@ class _Search(NamedTuple):
     """Where the events lie that may be wanted entries."""
 
     places: list[tuple[int, int | None]]  # each a partition, and an account or all
-    end_ns: int = TIME_END_NS  # no event is timed at it or later
-    # The only place has so many events below an offset; None: that isn't known.
+    end_ns: int = TIME_END_NS  # no counted event is timed at it or later
+    # The only place has so many counted events below an offset; None: that isn't known.
     event_count: int | None = None
     as_of: int = 0
+    grants_from: int | None = 0  # no uncounted event lies below this offset; None: there is none
+
+
+class GrantsRecord(NamedTuple):
+    """A record of the log that has grants."""
+
+    append_ns: int
+    stored: set[str]  # the names of its grants' entries that earlier attempts have stored
 
 
 class AuditLog:
@@ -105,7 +116,7 @@ class AuditLog:
         self._coordinator = coordinator
         self._clock = clock
         self._rng = rng
-        self._partition_count = partition_count
+        self.partition_count = partition_count
         self._catalog = catalog
         self._accounts = accounts
         self._ask_leader = ask_leader
@@ -135,12 +146,35 @@ class AuditLog:
         return self._revision
 
     async def add(self, entries: Iterable[AuditEntry]) -> None:
-        """Store the entries of changes that are made. An entry's name lets it be stored once. Raises TallymarkError."""
+        """Store the entries of changes that are made. A list shows each once. Raises TallymarkError."""
         if self.is_known():
             await self.open()
             await self._store(
                 [audit.event_of(audit.finished(entry, entry.requested_ns)) for entry in entries]
             )
+
+    async def record_at(self, partition: int, code: str, offset: int) -> GrantsRecord:
+        """Return the record that has the first grant of a metric from an offset on. Raises TallymarkError."""
+        await self.open()
+        question = StoreEvents(partition, None, code, 0, TIME_END_NS, offset, limit=1)
+        for _ in range(_COMMIT_POLLS):
+            found = await self._ask_events(question)
+            if found is None or found.as_of > offset:
+                break
+            await asyncio.sleep(_COMMIT_POLL_S)  # the receipt of an ASYNC chunk comes before the commit
+        else:
+            raise UnavailableError(f"partition {partition} hasn't committed the grants yet")
+        if found is None or not found.events:
+            return GrantsRecord(self._clock.now_ns(), set())
+        append_ns, stored = found.events[0].append_time_ns, set[str]()
+        times = append_ns, append_ns + audit.GRANT_SPREAD_NS
+        question = StoreEvents(partition, None, audit.AUDIT_CODE, *times, offset, _WINDOW_EVENTS)
+        while page := await self._ask_events(question):
+            stored.update(entry.name for entry in _entries_in(page.events))
+            if page.next_offset is None:
+                break
+            question = msgspec.structs.replace(question, from_offset=page.next_offset)
+        return GrantsRecord(append_ns, stored)
 
     async def unstored(self, entry: AuditEntry, event_id: bytes) -> AuditEntry | None:
         """Return the entry for a repeated grant, whose event has an id; None if an earlier attempt has stored it.
@@ -149,38 +183,34 @@ class AuditLog:
             TallymarkError: the leader can't be asked.
         """
         (account,), (code,), ahead_ns = entry.accounts, entry.metrics, limits.TIME_FUTURE_NS_MAX
-        partition, now_ns = partition_of(account, self._partition_count), self._clock.now_ns()
-        recent = StoreEvents(
-            partition,
-            account,
-            audit.AUDIT_CODE,
-            max(now_ns - _REPEATED_NS, 0),
-            now_ns + ahead_ns,
-            limit=_WINDOW_EVENTS,
+        partition, now_ns = partition_of(account, self.partition_count), self._clock.now_ns()
+        since_ns = max(now_ns - _REPEATED_NS, 0)
+        found = await self._ask_events(
+            StoreEvents(partition, account, code, since_ns, now_ns + ahead_ns, event_ids=[event_id])
         )
-
-        async def read(**fields: object) -> list[EventRecord]:
-            try:
-                found: EventsResult = await self._ask_leader(
-                    partition, msgspec.structs.replace(recent, **fields), EventsResult
-                )
-            except (InvalidRequestError, NotFoundError):  # the account is erased, or the feature deleted
-                return []
-            return found.events
-
-        await self.open()
-        if await read(event_ids=[encode_event_id(entry.name)]):
+        if found is None or not found.events:
             return None
-        for grant in await read(metric_code=code, event_ids=[event_id]):
-            # A gateway of an earlier release names the entry after its chunk.
-            stored_ns = grant.append_time_ns
-            around = await read(
-                from_offset=grant.offset, start_ns=max(stored_ns - ahead_ns, 0), end_ns=stored_ns + ahead_ns
+        await self.open()
+        grant = found.events[0]
+        entry = audit.dated(entry, grant.append_time_ns)
+        # A gateway of an earlier release names the entry after its chunk, and dates it by its own clock.
+        for distance_ns in (0, ahead_ns):
+            times = max(entry.requested_ns - distance_ns, 0), entry.requested_ns + distance_ns + 1
+            around = await self._ask_events(
+                StoreEvents(partition, account, audit.AUDIT_CODE, *times, grant.offset, _WINDOW_EVENTS)
             )
-            others = filter(None, (audit.entry_in(event.properties) for event in around))
-            if all((one.metrics, one.subject) != (entry.metrics, entry.subject) for one in others):
-                return msgspec.structs.replace(entry, requested_ns=stored_ns)
-        return None
+            for one in _entries_in(around.events if around else ()):
+                if one.name == entry.name or (one.metrics, one.subject) == (entry.metrics, entry.subject):
+                    return None
+        return entry
+
+    async def _ask_events(self, question: StoreEvents) -> EventsResult | None:
+        """Return some events, also where no call is running; None if the account is erased, or the feature deleted."""
+        try:
+            found: EventsResult = await self._ask_leader(question.partition, question, EventsResult)
+        except (InvalidRequestError, NotFoundError):
+            return None
+        return found
 
     def trim(self) -> None:
         """Begin to turn the coordinator's oldest entries into events, if it has too many."""
@@ -240,11 +270,16 @@ class AuditLog:
             check_account_id(call.account_id)
         await self._catalog.renew()
         found: dict[tuple[int, str], AuditEntry] = {}
+        met: set[tuple[int, str]] = (
+            set()
+        )  # of an entry's copies the first counts: a later one may name another key
 
         def take(entries: Iterable[AuditEntry]) -> None:
             for entry in entries:
-                if (shown := _shown(entry, actor)) is not None and _is_wanted(shown, call):
-                    found.setdefault(_position(entry), shown)
+                if (position := _position(entry)) not in met:
+                    met.add(position)
+                    if (shown := _shown(entry, actor)) is not None and _is_wanted(shown, call):
+                        found[position] = shown
 
         take(running())
         start_ns = 0
@@ -285,7 +320,9 @@ class AuditLog:
         loop, width_ns = asyncio.get_running_loop(), _WINDOW_NS
         until_s = (loop.time() + call_deadline()) / 2
         search, seen = await self._search_for(call.account_id), 0
-        end_ns = min(self._clock.now_ns() + limits.TIME_FUTURE_NS_MAX, search.end_ns)
+        end_ns = self._clock.now_ns() + limits.TIME_FUTURE_NS_MAX
+        if search.grants_from is None:
+            end_ns = min(end_ns, search.end_ns)
         first_end_ns = end_ns = end_ns if call.before is None else max(min(call.before[0] + 1, end_ns), 0)
         while (
             end_ns > 0
@@ -293,34 +330,41 @@ class AuditLog:
             and (end_ns >= first_end_ns - 1 or loop.time() < until_s)
         ):
             start_ns = max(end_ns - width_ns, 0)
-            pages = await asyncio.gather(*(self._read(one, start_ns, end_ns) for one in search.places))
+            has_counted = seen != search.event_count and start_ns < search.end_ns
+            offset = 0 if has_counted else search.grants_from or 0
+            pages = await asyncio.gather(
+                *(self._read(one, start_ns, end_ns, offset) for one in search.places)
+            )
             if width_ns > 1 and any(page.next_offset is not None for page in pages):
                 width_ns = max((end_ns - start_ns) // _WIDER, 1)
                 continue
-            take(filter(None, (audit.entry_in(event.properties) for page in pages for event in page.events)))
-            seen += sum(event.offset < search.as_of for page in pages for event in page.events)
-            if seen == search.event_count:
+            events = [event for page in pages for event in page.events]
+            take(_entries_in(events))
+            seen += sum(event.offset < search.as_of and event.value != audit.UNCOUNTED for event in events)
+            if seen == search.event_count and search.grants_from is None:
                 return 0
             is_sparse = all(len(page.events) < _WINDOW_EVENTS // _WIDER for page in pages)
             end_ns, width_ns = start_ns, width_ns * (_WIDER if is_sparse else 1)
         return end_ns
 
     async def _search_for(self, account: int | None) -> _Search:
-        """Return where an account's entries lie; for None, anybody's. Its lifetime total saves reading the times without any."""
+        """Return where an account's entries lie; for None, anybody's. Its lifetime total and its first grant bound the search."""
         if account is None:
-            return _Search([(partition, None) for partition in range(self._partition_count)])
+            return _Search([(partition, None) for partition in range(self.partition_count)])
         if await self._coordinator.get(erasure_key(account)) is not None:
             accounts = dict.fromkeys((account, audit.NO_ACCOUNT))
-            return _Search([(partition_of(one, self._partition_count), one) for one in accounts])
-        partition = partition_of(account, self._partition_count)
+            return _Search([(partition_of(one, self.partition_count), one) for one in accounts])
+        partition = partition_of(account, self.partition_count)
         question = StoreTotals(partition, audit.AUDIT_CODE, account, [(0, TIME_END_NS)])
         found: TotalsResult = await self._accounts.ask_leader(partition, question, TotalsResult)
         stats = found.rows[0].stats
         end_ns = 0 if stats.last_event_at is None else stats.last_event_at + limits.TIME_FUTURE_NS_MAX + 1
-        return _Search([(partition, account)], end_ns, stats.count, found.as_of)
+        return _Search([(partition, account)], end_ns, stats.count, found.as_of, found.grants_from)
 
-    async def _read(self, where: tuple[int, int | None], start_ns: int, end_ns: int) -> EventsResult:
-        question = StoreEvents(*where, audit.AUDIT_CODE, start_ns, end_ns, limit=_WINDOW_EVENTS)
+    async def _read(
+        self, where: tuple[int, int | None], start_ns: int, end_ns: int, from_offset: int
+    ) -> EventsResult:
+        question = StoreEvents(*where, audit.AUDIT_CODE, start_ns, end_ns, from_offset, _WINDOW_EVENTS)
         try:
             found: EventsResult = await self._accounts.ask_leader(question.partition, question, EventsResult)
         except InvalidRequestError as error:
@@ -328,6 +372,10 @@ class AuditLog:
                 raise
             return EventsResult([], None, 0)
         return found
+
+
+def _entries_in(events: Iterable[EventRecord]) -> Iterable[AuditEntry]:
+    return filter(None, (audit.entry_in(event.properties) for event in events))
 
 
 def _position(entry: AuditEntry) -> tuple[int, str]:

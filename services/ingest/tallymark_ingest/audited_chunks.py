@@ -1,7 +1,8 @@
 """Writes audit log entries for changes sent as events: grants, and the copies with which released SDKs void an event.
 
 The caller gets its receipt once the entries are stored. A retried chunk gets the same receipt, and its entries get the same
-names. A grant that comes again in another chunk is a duplicate, which stores the entry if the first attempt didn't get that far.
+names; those of new grants also get the same times (ADR 53). A grant that comes again in another chunk is a duplicate, which
+stores the entry if the first attempt didn't get that far.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.audit_log import AuditLog, GrantsRecord
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout
 from tallymark_protocol.chunks.payload import COLUMNS, OK, metric_codes, parse_properties, validate_chunk
@@ -26,6 +27,7 @@ from tallymark_protocol.errors import Reason, RemoteProtocolError, TallymarkErro
 from tallymark_protocol.messages import AuditEntry, EventOutcome, FrameType, Receipt
 from tallymark_protocol.metric_kinds import INTERNAL_PREFIX, MetricKind, kind_of
 from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import decode_event_id, partition_of, text_of_event_id
 from tallymark_protocol.values.scale import in_units
 from tallymark_protocol.wire.codec import decode
@@ -117,6 +119,7 @@ class _Receiver:
             str, tuple[int, int]
         ] = {}  # by the code of a metric of grants, its uid and decimals
         self._owners: dict[str, list[str]] = {}  # by the part for copies its metric
+        self._records: dict[tuple[int, str, int], GrantsRecord] = {}  # by partition, metric and offset
 
     def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:
         """Take the only answer."""
@@ -134,14 +137,15 @@ class _Receiver:
 
     async def _store_and_respond(self, request_id: int, kind: int, body: bytes) -> None:
         receipt, now_ns = decode(Receipt, body), self._chunks.clock.now_ns()
-        unstored = {outcome.index: outcome for outcome in receipt.outcomes if not outcome.is_stored}
+        outcomes = {outcome.index: outcome for outcome in receipt.outcomes}
         failed = {failure.partition for failure in receipt.failures}
+        bases = {run.partition: run.base_offset for run in receipt.runs}
         try:
             while changes := list(itertools.islice(self._changes, _AT_ONCE)):
                 entries = [
-                    await self._due_entry(one, unstored.get(one.position), now_ns + one.position)
+                    await self._due_entry(one, outcomes.get(one.position), bases.get(partition, 0), now_ns)
                     for one in changes
-                    if partition_of(one.account, receipt.partition_count) not in failed
+                    if (partition := partition_of(one.account, receipt.partition_count)) not in failed
                 ]
                 await self._chunks.log.add(filter(None, entries))
                 await asyncio.sleep(0)
@@ -152,14 +156,23 @@ class _Receiver:
             self._connection.respond(request_id, kind, body)
 
     async def _due_entry(
-        self, change: _Change, outcome: EventOutcome | None, now_ns: int
+        self, change: _Change, outcome: EventOutcome | None, base_offset: int, now_ns: int
     ) -> AuditEntry | None:
-        """Return the entry to store for an event, if any. Only an event that wasn't stored has an outcome."""
-        if outcome is None:
-            return await self._entry_of(change, now_ns)
-        if outcome.reason in _REPEATS and change.terms is not None and change.id:
-            return await self._chunks.log.unstored(await self._entry_of(change, now_ns), change.id)
-        return None
+        """Return the entry to store for an event, if any. An event without an outcome is in the run at `base_offset`."""
+        log, now_ns = self._chunks.log, now_ns + change.position
+        if outcome is not None and not outcome.is_stored:
+            if outcome.reason in _REPEATS and change.terms is not None and change.id:
+                return await log.unstored(await self._entry_of(change, now_ns), change.id)
+            return None
+        entry = await self._entry_of(change, now_ns)
+        if entry.kind != audit.GRANT:
+            return entry
+        offset = base_offset if outcome is None else outcome.offset
+        place = partition_of(change.account, log.partition_count), change.code, offset
+        if place not in self._records:
+            self._records[place] = await log.record_at(*place)
+        record = self._records[place]
+        return None if entry.name in record.stored else audit.dated(entry, record.append_ns)
 
     async def _entry_of(self, change: _Change, now_ns: int) -> AuditEntry:
         name = ""
@@ -167,7 +180,7 @@ class _Receiver:
             kind = "amend" if AMENDED in change.properties else "void"
             metrics, subject = await self._owner_of(change.code), f"the event at {change.properties[PLACE]}"
         else:
-            kind = "grant_change" if change.terms.changes else "grant"
+            kind = "grant_change" if change.terms.changes else audit.GRANT
             uid, decimals = await self._metric(change.code)
             metrics, subject = [change.code], _described(change.id, change.terms, decimals)
             name = name_of(kind, [change.account, uid, change.id]) if change.id else ""

@@ -38,7 +38,7 @@ class Answer:
 
 
 class OwnChunks:
-    """Stores events that have ids.
+    """Stores events that may be stored twice, or have ids.
 
     Args:
         rng: for the producer id.

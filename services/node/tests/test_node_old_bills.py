@@ -302,9 +302,9 @@ async def test_memory_stays_the_same_while_single_accounts_are_closed(site):
 async def test_an_accounts_audit_entries_are_sought_only_in_their_own_times(site, monkeypatch):
     client, ranges, original = site.client, [], AuditLog._read
 
-    async def read(self, where, start_ns, end_ns):
+    async def read(self, where, start_ns, end_ns, from_offset):
         ranges.append((where[1], end_ns - start_ns))
-        return await original(self, where, start_ns, end_ns)
+        return await original(self, where, start_ns, end_ns, from_offset)
 
     for account, day in ((1, 3), (2, 3), (2, 4)):
         await client.accounts.set_billing(account, day=day, time_zone="UTC")

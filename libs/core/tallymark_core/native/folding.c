@@ -75,6 +75,7 @@ typedef struct {
     int64_t metric;
     int64_t aggregation;
     int64_t width;
+    bool skips_zero;   /* whether an event with the value 0 is in no cell */
     tm_interval valid; /* the event times for which the rest holds */
     tm_interval period;
     int64_t day_start;
@@ -88,6 +89,7 @@ static void share(const pass *p, shared *s, int64_t metric_index, int64_t time) 
     s->metric = metric;
     s->aggregation = p->schemas->metrics[metric].aggregation;
     s->width = p->schemas->metrics[metric].dimensions;
+    s->skips_zero = p->schemas->metrics[metric].is_audit_log && p->base_offset >= p->fold->counters->uncounted_from;
     s->period = period_of(p->schemas, metric, time);
     tm_interval day = day_of(p->schemas, metric, time);
     s->day_start = day.start;
@@ -130,6 +132,7 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
             share(p, &s, metric_index, time);
             has_more = has_more || s.width > 0 || p->schemas->metrics[s.metric].thresholds > 0;
         }
+        if (s.skips_zero && value_of(p->data, p->columns, i) == 0) continue;
         event->metric = s.metric;
         event->aggregation = s.aggregation;
         event->account = account_of(p->data, p->columns, i);

@@ -226,6 +226,7 @@ typedef struct {
     int64_t role;
     int64_t months;       /* what the own months of accounts mean for the metric: a MONTHS_ value */
     int64_t carries_over; /* whether it is an amount over time that doesn't end with each period */
+    int64_t is_audit_log; /* see `tm_counters.uncounted_from` */
     tm_calendar period;
     tm_calendar day;
 } tm_metric;
@@ -544,6 +545,8 @@ typedef struct {
     int64_t keeps_levels;  /* whether the log's rules have level cells */
     int64_t levels_until;  /* all changes in level cells are timed earlier; 0: there is no such cell */
     int64_t earliest;      /* no event was timed earlier since Python has set this; of this process only */
+    /* From this offset on, the audit log's events with the value 0 are in no cell. */
+    int64_t uncounted_from;
 } tm_counters;
 
 /* ---------------------------------------------------------------- the months of accounts: billings.c */

@@ -129,6 +129,8 @@ class TotalsResult(Message, frozen=True):
     account: str = ""  # see `StoreTotals.with_name`
     # With `by_part`, for an account with a billing day: the value of `log_ns` after which the buckets are sealed.
     sealed_ns: int = 0
+    # For the audit log's metric: the account's entries of grants lie at this offset or later. None: it has no grant.
+    grants_from: int | None = 0
 
 
 class StoreRealtime(Message, frozen=True, tag="store_realtime"):

@@ -2,11 +2,14 @@
 
 The coordinator stores running operations and the latest infrequent changes. All other entries are events of an internal metric,
 each stored under the affected account, so erasing an account clears its entries along with its usage.
+
+The entry of a grant takes no memory (ADR 53): its event has no id, and is in no cell.
 """
 
 from __future__ import annotations
 
 import functools
+import zlib
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
@@ -26,6 +29,11 @@ NO_ACCOUNT: Final = limits.ACCOUNT_ID_MAX  # has the entries of no account, and 
 OPERATION: Final = b"operation"  # marks the connections over which operations make their steps
 ONLY_THE_CLUSTER: Final = "only the cluster itself may read and write the audit log's events"
 LISTED_MAX: Final = 100  # accounts, and metrics, that a finished entry names
+GRANT: Final = "grant"  # the kind of the entry of a new grant
+UNCOUNTED: Final = 0  # the value of an event that is in no cell
+GRANT_SPREAD_NS: Final = (
+    1_024  # lists page by time, so the entries of one record's grants get different times
+)
 _PIECE_CHARACTERS: Final = limits.PROPERTY_VALUE_BYTES_MAX // 4
 _ERASED: Final = "the cause isn't kept, because the account was erased"
 _decode: Final = msgspec.json.Decoder(AuditEntry).decode
@@ -90,12 +98,20 @@ def without_erased(entry: AuditEntry, erased: Collection[int]) -> AuditEntry:
     )
 
 
+def dated(entry: AuditEntry, append_ns: int) -> AuditEntry:
+    """Return a grant's entry with the time that every attempt gives it. `append_ns` is that of the grant."""
+    requested_ns = append_ns + zlib.crc32(entry.name.encode()) % GRANT_SPREAD_NS
+    return msgspec.structs.replace(entry, requested_ns=requested_ns)
+
+
 def event_of(entry: AuditEntry, account: int | None = None) -> Event:
     """Return the event that stores a finished entry in an account; by default in the entry's first one, if any."""
     text = msgspec.json.encode(entry).decode()
     pieces = (text[at : at + _PIECE_CHARACTERS] for at in range(0, len(text), _PIECE_CHARACTERS))
     account = next(iter(entry.accounts), NO_ACCOUNT) if account is None else account
     properties = {f"{number:03}": piece for number, piece in enumerate(pieces)}
+    if entry.kind == GRANT:
+        return Event(account, AUDIT_CODE, UNCOUNTED, entry.requested_ns, properties)
     return Event(account, AUDIT_CODE, 1, entry.requested_ns, properties, id=entry.name)
 
 

@@ -29,6 +29,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.periods.account_months import base_of, is_monthly
 from tallymark_protocol.periods.boundaries import current_period, period_of
+from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving
@@ -130,6 +131,9 @@ class PartitionReads:
                 found = await unsealed(self, self.offload, partition, call, found)
             if call.by_part:
                 found = self._with_log_time(partition, call, found)
+            if call.metric_code == AUDIT_CODE and call.account_id is not None:
+                first = partition.judged.ledger.first_grant_offset(call.account_id)
+                found = msgspec.structs.replace(found, grants_from=first)
             if call.with_name and call.account_id is not None:
                 found = msgspec.structs.replace(
                     found, account=partition.judged.names.name_of(call.account_id) or ""

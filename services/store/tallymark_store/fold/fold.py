@@ -142,6 +142,7 @@ class Fold:
     def rules(self, rules: LogRules) -> None:
         self._rules = rules
         self.billings.use_rules(rules)
+        self.state.counters[Counters.UNCOUNTED_FROM] = rules.uncounted_from
         self.state.counters[[Counters.ORDERED_FROM, Counters.ORDERED_SINCE]] = (
             rules.ordered_from,
             rules.ordered_since,

@@ -26,7 +26,7 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
   a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids, corrections and reverted loads
   change the counts that have their events (`ledger.cap_corrections`). Subscriptions have facts and terms (ADR 47).
-  Amounts over time have level cells (`fold.level_cells`).
+  Amounts over time have level cells (`fold.level_cells`). The audit log's entries of grants are in no cell (ADR 53).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
@@ -75,6 +75,7 @@ LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all 
 AGES: Final = 13  # the first version whose replicas all take snapshots with files for each month
 MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
 RETENTION: Final = 13  # the first version that knows horizons
+UNCOUNTED_ENTRIES: Final = 13  # the first version by which the audit log's entries of grants are in no cell
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
@@ -147,6 +148,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     bills_offset: int = 0  # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
     # Windows and months that start at this instant or later follow version 13. It is 0 in a log that had no features by then.
     terms_ns: int = NEVER
+    uncounted_from: int = NEVER  # the first offset at which the entry of a grant is in no cell
     horizons: Horizons = NO_HORIZONS  # reads go by these; they never fall
     announced: Horizons = NO_HORIZONS  # changes go by these; they are never before `horizons`
     announced_ns: int = 0  # the append time of the last announcement
@@ -194,6 +196,9 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             terms_ns=(append_ns if self.version >= FEATURES else 0)
             if self.version < TERMS <= change.version
             else self.terms_ns,
+            uncounted_from=min(
+                self.uncounted_from, offset + 1 if change.version >= UNCOUNTED_ENTRIES else NEVER
+            ),
         )
 
     def sealing_ns(self, append_ns: int) -> int:

@@ -44,6 +44,7 @@ from tallymark_protocol.model import AlertThreshold, MetricSchema, PeriodType
 from tallymark_protocol.periods.account_months import AccountMonths, is_monthly
 from tallymark_protocol.periods.boundaries import day_starts, period_starts
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_protocol.rules.joins import is_joinable
 from tallymark_store.fold.clock_changes import joined
 from tallymark_store.fold.parts import for_account
@@ -267,6 +268,7 @@ class SchemaTable:
         row[Metric.ROLE] = _role_of(schema.code)
         row[Metric.MONTHS] = _months_of(schema)
         row[Metric.CARRIES_OVER] = schema.carries_over
+        row[Metric.IS_AUDIT_LOG] = schema.code == AUDIT_CODE
         row[Metric.PERIOD_KIND :] = calendar
         self.carries_over |= schema.carries_over
         self.count += 1

@@ -508,6 +508,16 @@ class Ledger:
             (row for row in self.tables.chain(account, place) if (grants[row]["id"] == key).all()), -1
         )
 
+    def first_grant_offset(self, account: int) -> int | None:
+        """Return the offset of the first event that has made a grant for an account, also of a deleted feature."""
+        rows = [row for place in range(len(self.features)) for row in self.tables.chain(account, place)]
+        if not rows:
+            return None
+        grants = self.tables.grants[rows]
+        # No event makes a default allowance, which has no id, or a plan's grant, whose offset is negative.
+        offsets = grants["offset"][grants["id"].any(axis=1) & (grants["offset"] >= 0)]
+        return int(offsets.min()) if len(offsets) else None
+
     # ------------------------------------------------------------ taking records in
 
     def take(

@@ -22,6 +22,7 @@ import pyarrow.compute as pc
 from tallymark_core.layouts import Cell, Counters, Metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.model import AggType
+from tallymark_protocol.rules.audit import AUDIT_CODE, UNCOUNTED
 from tallymark_store.fold import Fold
 from tallymark_store.fold import cells as c
 from tallymark_store.fold.billings import OWN_MONTH
@@ -111,7 +112,7 @@ class PeriodTotals:
             return
         if not counted.all():
             table = table.filter(pa.array(counted))
-            offsets, accounts = table.column("offset").to_numpy(), table.column("account").to_numpy()
+            offsets = table.column("offset").to_numpy()
         uids = table.column("metric_uid").to_numpy()
         edges = np.flatnonzero(np.diff(uids)) + 1
         for first, last in zip([0, *edges.tolist()], [*edges.tolist(), len(uids)], strict=True):
@@ -119,11 +120,15 @@ class PeriodTotals:
             if slot is None:
                 self.unknown.add(int(uids[first]))
                 continue
-            self._take_metric(
-                slot, table.slice(first, last - first), accounts[first:last], offsets[first:last]
-            )
+            own = table.slice(first, last - first)
+            if self._schemas.record(slot).schema.code == AUDIT_CODE:
+                is_early = offsets[first:last] < self._rules.uncounted_from
+                own = own.filter(pa.array(is_early | (own.column("value").to_numpy() != UNCOUNTED)))
+            if len(own):
+                self._take_metric(slot, own)
 
-    def _take_metric(self, slot: int, table: pa.Table, accounts: Words, offsets: Ints) -> None:
+    def _take_metric(self, slot: int, table: pa.Table) -> None:
+        accounts, offsets = table.column("account").to_numpy(), table.column("offset").to_numpy()
         times = table.column("time_ns").to_numpy()
         starts = period_starts(self._schemas, slot, times)
         is_first = np.ones(len(times), np.bool_)

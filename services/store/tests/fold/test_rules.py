@@ -55,7 +55,7 @@ def test_the_rules_survive_checkpoints_and_restarts() -> None:
     driver.append(0, [event(1, "sum", value=5)], [(1, 1, BASE, 1, 1)], BASE)
     offset = driver.raise_rules(0, BASE)
     driver.sync()
-    expected = LogRules(VERSION, offset + 1, BASE, bills_ns=BASE, terms_ns=0)
+    expected = LogRules(VERSION, offset + 1, BASE, bills_ns=BASE, terms_ns=0, uncounted_from=offset + 1)
     digest = driver.partitions[0].digest()
     for take_checkpoint in (False, True):
         if take_checkpoint:

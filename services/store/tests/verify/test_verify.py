@@ -14,7 +14,8 @@ import pyarrow as pa
 import pytest
 
 from tallymark_core.layouts import Cell
-from tallymark_protocol.definitions.metrics import update_record
+from tallymark_protocol.definitions.metrics import make_record, update_record
+from tallymark_protocol.rules.audit import AUDIT_CODE, AUDIT_SCHEMA, UNCOUNTED
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import retention
@@ -23,6 +24,7 @@ from tallymark_store.fold.cells import PERIOD
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.replication.promises import SLOT_BYTES
 from tallymark_store.verify import Scratch, advice, differences, partition_check, verify_store
+from tallymark_store.verify.recount import running_totals
 from tallymark_store.wal import RECORD_HEADER_BYTES
 
 from ..payload_builder import event
@@ -90,6 +92,29 @@ async def test_passes_over_the_archive_go_by_the_totals_of_periods(monkeypatch: 
         report = verify_store(directory.disk, cluster=directory.cluster, progress=said.append)
         assert (report.findings, report.counted["totals compared"]) == ([], totals)
         assert sum("recounting from the archive" in line for line in said) == passes
+
+
+async def test_entries_of_grants_count_in_totals_only_before_rules_13() -> None:
+    """The fold and the recount from the archive agree on both sides of the RULES record."""
+    directory = Directory(1)
+    driver, entries = directory.driver, [(1, UNCOUNTED), (2, UNCOUNTED), (2, 1)]
+    driver.schema(0, make_record(99, AUDIT_SCHEMA), BASE)
+    for turn in range(2):
+        events = [event(account + 2 * turn, AUDIT_CODE, value=value) for account, value in entries]
+        driver.append(0, events, [(8, turn, BASE, len(events), turn)], BASE)
+        driver.raise_rules(0, BASE)
+    for _ in range(40):
+        directory.send(65)
+    directory.checkpoint()
+    await directory.archived()
+    directory.recycle()
+    partition = driver.partitions[0]
+    totals = running_totals(partition.fold)
+    counts = totals[totals["slot"] == partition.fold.schemas.slot_of(AUDIT_CODE)][["account", "count"]]
+    assert (counts.tolist(), partition.index.log_start > 0) == ([(1, 1), (2, 2), (4, 1)], True)
+    directory.stop()
+    report = directory.verify()
+    assert (report.findings, report.counted["totals compared"]) == ([], len(totals))
 
 
 async def test_names_of_accounts_are_no_part_of_the_comparison() -> None:
