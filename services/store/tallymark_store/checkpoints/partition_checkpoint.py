@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.system.system_calls import release_memory
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint, container, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
@@ -31,6 +32,7 @@ from tallymark_store.checkpoints.snapshot_publisher import publish_late
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
+from tallymark_store.fold.growing_arrays import transient_rows
 from tallymark_store.fold.month_records import Flush, listed
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
@@ -40,6 +42,7 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
+_RELEASE_FROM_BYTES = 8 * 1024 * 1024  # of a partition's cells
 FULL_WAIT_S = 2.0  # how long a checkpoint waits for commits before it looks whether the log is full
 
 
@@ -94,6 +97,8 @@ class PartitionCheckpoints:
                 await self._take(partition)
             except _LeadershipGivenUpError:
                 await self._take(partition)  # everything that is left in the log is committed
+            if partition.fold.state.cell_bytes() >= _RELEASE_FROM_BYTES:
+                await self._offload(release_memory)  # `malloc` would keep the memory of the state's copy
         except UnavailableError as error:
             # A leadership has ended, or the copy was discarded: the gathered state is of no use, and the next turn is near.
             if self._store.stopped.is_set():
@@ -170,7 +175,8 @@ class PartitionCheckpoints:
             parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
             await asyncio.sleep(pause_s)
         # Joined as plain numbers: numpy compares the fields of structs, array by array. A million ids take 30 ms.
-        joined: npt.NDArray[np.uint64] = await self._offload(np.concatenate, parts)
+        joined = transient_rows(np.uint64, sum(map(len, parts)))
+        await self._offload(np.concatenate, parts, 0, joined)
         return joined.view(ENTRY_DTYPE)
 
     async def _write(

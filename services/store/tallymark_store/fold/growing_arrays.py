@@ -43,6 +43,14 @@ class StoredTable(Protocol):
         ...
 
 
+def transient_rows(dtype: npt.DTypeLike, rows: int, *, columns: int = 1) -> npt.NDArray[Any]:
+    """Return an array for a copy of a table. A large one has a mapping of its own, because `malloc` would keep its memory for good."""
+    is_large = rows * columns * np.dtype(dtype).itemsize >= _HUGE_PAGE
+    arena = Arena(dtype, columns=columns, reserve_rows=rows if is_large else 0, initial_rows=rows)
+    arena.advise_range(0, rows)
+    return arena.array
+
+
 class Arena:
     """Rows of one dtype. `array` is (rows,) or (rows, columns), and has at least the rows that `ensure` was asked for.
 

@@ -20,7 +20,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.fold import units
 from tallymark_store.fold.cells import CELL_BYTES
 from tallymark_store.fold.freed_rows import link_freed_rows
-from tallymark_store.fold.growing_arrays import Arena, StoredTable
+from tallymark_store.fold.growing_arrays import Arena, StoredTable, transient_rows
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.fold.state_arrays import StateArrays
 from tallymark_store.fold.uniques import MEMBER_BYTES
@@ -226,8 +226,8 @@ class FoldState:
 
     def used_rows(self) -> tuple[Ints, Ints, Ints]:
         """Return copies of the cells, the entries of sets and the rows of thresholds, without freed rows."""
-        cells = np.empty((self.cell_count - self.spilled_cell_count, Cell.WORDS), dtype=np.int64)
-        members = np.empty((self._live_members, Member.WORDS), dtype=np.int64)
+        cells = transient_rows(np.int64, self.cell_count - self.spilled_cell_count, columns=Cell.WORDS)
+        members = transient_rows(np.int64, self._live_members, columns=Member.WORDS)
         rows = np.empty((int(self.counters[Counters.ROWS]), 2), dtype=np.int64)
         new_rows = np.empty(self.cell_rows, dtype=np.uint32)
         return cells, members, rows[: core.copy_used_rows(self.arrays.native, cells, members, rows, new_rows)]
