@@ -205,7 +205,7 @@ class AuditLog:
         return entry
 
     async def _ask_events(self, question: StoreEvents) -> EventsResult | None:
-        """Return some events, also where no call is running; None if the account is erased, or the feature deleted."""
+        """Read events outside a call. Return None if the account is erased, or the feature deleted."""
         try:
             found: EventsResult = await self._ask_leader(question.partition, question, EventsResult)
         except (InvalidRequestError, NotFoundError):
@@ -348,7 +348,7 @@ class AuditLog:
         return end_ns
 
     async def _search_for(self, account: int | None) -> _Search:
-        """Return where an account's entries lie; for None, anybody's. Its lifetime total and its first grant bound the search."""
+        """Return where an account's entries lie; for None, anybody's."""
         if account is None:
             return _Search([(partition, None) for partition in range(self.partition_count)])
         if await self._coordinator.get(erasure_key(account)) is not None:

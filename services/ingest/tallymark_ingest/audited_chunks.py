@@ -1,8 +1,8 @@
 """Writes audit log entries for changes sent as events: grants, and the copies with which released SDKs void an event.
 
-The caller gets its receipt once the entries are stored. A retried chunk gets the same receipt, and its entries get the same
-names; those of new grants also get the same times (ADR 53). A grant that comes again in another chunk is a duplicate, which
-stores the entry if the first attempt didn't get that far.
+The caller gets its receipt once the entries are stored. A retried chunk gets the same receipt, and its
+entries get the same names; those of new grants also get the same times (ADR 53). A grant that comes again in
+another chunk is a duplicate, which stores the entry if the first attempt didn't get that far.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class _Receiver:
     async def _due_entry(
         self, change: _Change, outcome: EventOutcome | None, base_offset: int, now_ns: int
     ) -> AuditEntry | None:
-        """Return the entry to store for an event, if any. An event without an outcome is in the run at `base_offset`."""
+        """Return the entry to store for an event, if any. `base_offset` is that of its partition's run."""
         log, now_ns = self._chunks.log, now_ns + change.position
         if outcome is not None and not outcome.is_stored:
             if outcome.reason in _REPEATS and change.terms is not None and change.id:

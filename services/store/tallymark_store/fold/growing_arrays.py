@@ -44,7 +44,7 @@ class StoredTable(Protocol):
 
 
 def transient_rows(dtype: npt.DTypeLike, rows: int, *, columns: int = 1) -> npt.NDArray[Any]:
-    """Return an array for a copy of a table. A large one has a mapping of its own, because `malloc` would keep its memory for good."""
+    """Return an array for a copy of a table. A large one is mapped, or `malloc` would keep its memory."""
     is_large = rows * columns * np.dtype(dtype).itemsize >= _HUGE_PAGE
     arena = Arena(dtype, columns=columns, reserve_rows=rows if is_large else 0, initial_rows=rows)
     arena.advise_range(0, rows)
