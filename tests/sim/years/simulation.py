@@ -40,7 +40,7 @@ from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, checkpointer, file_verifier, spiller
 from tallymark_store.corrections import ledger_recounts
 from tallymark_store.fold.month_records import MonthRecords
-from tallymark_store.ledger import replay
+from tallymark_store.ledger import recounts
 from tallymark_store.wal import WalConfig
 
 from ..bills.calendars import DAY, HOUR
@@ -167,7 +167,7 @@ class YearSimulation(RoundSimulation, Members):
             mock.patch.object(checkpointer, "RETRY_S", 1.0),
             mock.patch.object(ledger_recounts, "_SHED_POLL_S", 0.25),
             mock.patch.object(memory_budget, "unspillable_of", side_effect=lambda _: self._limit_bytes),
-            told("starting_points", replay, "shedding_of"),
+            told("starting_points", recounts, "shedding_of"),
             told("deletions", MonthRecords, "drop_before"),
             told("found_by_verifier", file_verifier, "damage_in_use"),
         ):

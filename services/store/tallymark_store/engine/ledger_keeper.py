@@ -24,7 +24,7 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.postings import event_rows, metric_keys
 from tallymark_store.ledger.records import DropPostings, Recount
-from tallymark_store.ledger.replay import UnreadMonthsError, expected_work, replay
+from tallymark_store.ledger.recounts import UnreadMonthsError, expected_work, replay
 from tallymark_store.ledger.reviews import due_review
 from tallymark_store.ledger.shedding import NO_MONTH
 from tallymark_store.ledger.usage_rows import UsageRow

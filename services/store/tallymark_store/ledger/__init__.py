@@ -17,7 +17,8 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     grant_events       events that create grants
     subscriptions      each account's facts and timelines; `plan_rows` keeps the rows of their grants, and `earlier_timelines` has those without facts
     versions           rates and default allowances by event time; `account_grants` does the same for an account's grants, using `notes`
-    usage_rows         the cost of events by interval; `replay` recounts them, starting from the balances in `openings`
+    usage_rows         the cost of events by interval; `replay` draws them again, starting from the balances in `openings`
+    recounts           turns a replay into the record of what has changed
     shedding           which ended months a recount reads and sheds; `starting_points` stay in memory, and `ended_months` reads the rest (ADR 50)
     outlines           what the core needs besides the rows of grants to find the intervals of late events
     given_back         refunds for voided events of features that aren't recounted; `corrected_uses` handles corrected events

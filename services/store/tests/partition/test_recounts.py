@@ -19,7 +19,7 @@ from tallymark_store.fold.rules import BILLS
 from tallymark_store.ledger.billing_changes import billing_change
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import Recount, SetBilling
-from tallymark_store.ledger.replay import replay
+from tallymark_store.ledger.recounts import replay
 from tallymark_store.ledger.usage_rows import UsageRow, usage_rows
 
 from .. import plans_model as model

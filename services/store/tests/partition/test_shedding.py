@@ -36,7 +36,8 @@ from tallymark_store.ledger import ledger_parts
 from tallymark_store.ledger.billing_changes import next_microsecond
 from tallymark_store.ledger.months import months_with_usage
 from tallymark_store.ledger.records import Recount, SetBilling, SubscriptionChanges
-from tallymark_store.ledger.replay import UnreadMonthsError, replay, uses_of
+from tallymark_store.ledger.recounts import UnreadMonthsError, replay
+from tallymark_store.ledger.replay import uses_of
 from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed
 from tallymark_store.ledger.subscription_changes import Schedule, plans_with
 
