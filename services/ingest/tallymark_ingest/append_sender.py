@@ -148,7 +148,7 @@ class AppendSender:
         self._overdue_check_ns = 0  # when to check next for overdue appends
         self.batches = 0  # in flight, and waited for by new requests
         self._batch_requests = 0  # requests in them
-        self._take_batches = 0  # those of them that have takes
+        self._take_batches = self._take_requests = 0  # the same two numbers, of takes alone
         self._awaited = 0  # requests that the callers of batches that have ended may still send
         self._linger_ns = 0  # when the wait for these requests ends
         self._retries: list[
@@ -238,7 +238,9 @@ class AppendSender:
                 return
             self.batches -= 1
             self._batch_requests -= batch.requests
-            self._take_batches -= append.kind == TAKE
+            if append.kind == TAKE:
+                self._take_batches -= 1
+                self._take_requests -= batch.requests
             if batch.linger_ns:
                 self._awaited = batch.requests + (self._awaited if self._now_ns < self._linger_ns else 0)
                 self._linger_ns = self._now_ns + batch.linger_ns

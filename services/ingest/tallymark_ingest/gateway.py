@@ -9,7 +9,7 @@ a request's last partition has responded.
 **Coalescing.** Requests that arrived since the last tick are split together, in one call, into one append per partition: a
 **batch**. The cost of a batch, at the gateway and at every replica, hardly depends on how many requests share it. Under load,
 new requests therefore wait for others, at most `coalesce_ns_max`, while a single caller never waits: see `_waits_for_company`.
-SYNC and ASYNC requests never share an append. Takes wait for company only while other takes are in flight.
+SYNC and ASYNC requests never share an append. Takes wait for company only because of other takes.
 
 **Lingering.** A batch over many partitions is expensive, and its callers send their next requests one by one. The next batch
 therefore waits until it has as many requests as the previous batch, for about the time that a batch takes. Otherwise the first
@@ -257,8 +257,8 @@ class Gateway(AppendSender):
                 self.soonest_ns = min(self.soonest_ns, self._linger_ns)
                 break
             if self.batches and self._waits_for_company(now_ns):
-                if not self._take_batches and (takes := self._waiting[_TAKES]):
-                    self._split_batch(takes, _TAKES, now_ns)
+                if self._waiting[_TAKES] and not self._takes_wait():
+                    self._split_batch(self._waiting[_TAKES], _TAKES, now_ns)
                 break
             for place, requests in enumerate(self._waiting):
                 if requests:
@@ -322,6 +322,11 @@ class Gateway(AppendSender):
         ):
             return False
         return self.batches >= config.small_batches_max or self._waiting_count < self._batch_requests
+
+    def _takes_wait(self) -> bool:
+        """Return whether the waiting takes would wait for company if only takes were in flight."""
+        batches_max = min(self.config.small_batches_max, self.config.appends_in_flight_max)
+        return self._take_batches >= batches_max or len(self._waiting[_TAKES]) < self._take_requests
 
     def _split_batch(self, waiting: deque[Request], place: int, now_ns: int) -> None:
         """Split as many waiting requests of a place as go into one call, and hand on the appends."""
@@ -392,7 +397,9 @@ class Gateway(AppendSender):
             batch.requests = len(requests)
             self.batches += 1
             self._batch_requests += len(requests)
-            self._take_batches += place == _TAKES
+            if place == _TAKES:
+                self._take_batches += 1
+                self._take_requests += len(requests)
 
     # ------------------------------------------------------------ a request's end
 

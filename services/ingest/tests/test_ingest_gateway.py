@@ -137,6 +137,15 @@ def test_takes_pass_appends_that_the_leader_holds_up():
     assert gateway.pending_bytes == 0
 
 
+def test_as_many_small_batches_of_takes_go_out_beside_other_batches_as_alone():
+    gateway, sent = _gateway(), []
+    for number, kind in enumerate([FrameType.INGEST] * 3 + [FrameType.TAKE] * 3):
+        gateway.ingest("c", number, encode_chunk([Ev(account=_account(1))], sequence=number), 0, 0, kind=kind)
+        gateway.tick(0)
+        sent += [request.request_id for append in gateway.take_appends() for request in append.requests]
+    assert sent == [0, 1, 3, 4]
+
+
 def _lone(gateway, number):
     gateway.ingest("c", number, encode_chunk([Ev(account=_account(1))], sequence=number), 0, 0)
     gateway.tick(0)
