@@ -198,7 +198,8 @@ def _with_advice(error: Exception) -> Exception:
         return error
     return InvalidRequestError(
         f"a correction recounts the billing periods of its events, and {error.message.partition(';')[0]}. Void single events of a "
-        "count or a sum individually, or put the difference on the invoice; a longer retention helps from now on",
+        "count or a sum individually, or put the difference on the invoice; a longer `retain_raw_days` helps from now on, "
+        "unless retention deletes whole months",
         code=error.code,
         details=error.details,
     )
