@@ -3,7 +3,8 @@
 A store refuses adjustments that were computed before another review of the account, and keeps an account marked if it changed
 after the review read it. Any number of query nodes can therefore review concurrently, and may crash at any step.
 
-A refused review reads only that page again. If it began anew, two reviews of several months could refuse each other for ever.
+If a store refuses the adjustments of a page, the review retries only that page. Restarting the whole review could
+livelock two concurrent reviews of several months.
 """
 
 from __future__ import annotations
