@@ -267,6 +267,7 @@ async def test_the_status_forecasts_over_restarts(site):
     ((name, found),) = json.loads(shown.stdout)["capacity"].items()
     assert (shown.exit_code, list(found["warnings"])) == (1, ["memory_growth"])
     assert 3 <= found["memory"]["days_left"] <= 6
+    assert (found["disk"]["daily_growth_bytes"], found["disk"]["days_left"]) == (None, None), "a test clock"
     warning = found["warnings"]["memory_growth"]
     assert "mostly dimension values" in warning
     assert json.loads(shown.stdout)["problems"] == [f"the store {name}: {warning}"]
