@@ -147,11 +147,6 @@ class Gateway(AppendSender):
         return self._waiting_count > 0 or bool(self.appends)
 
     @property
-    def has_due_takes(self) -> bool:
-        """Whether takes wait to be split while no take is in flight."""
-        return not self._take_batches and bool(self._waiting[_TAKES])
-
-    @property
     def open_requests(self) -> int:
         """Requests without an answer."""
         return len(self._open)

@@ -230,7 +230,7 @@ class GatewayServer(HandlerBase):
         if (events := self.core.counters.events - events_before) >= _CHARGED_EVENTS_MIN:
             connection.charge(events * _EVENT_S)
         if not self._is_scheduled:
-            if self.core.batches and not self.core.has_due_takes:  # other requests may join the next batch
+            if self.core.batches:  # other requests may join the next batch
                 self._is_scheduled = True
                 self._loop.call_soon(self._run)
             else:

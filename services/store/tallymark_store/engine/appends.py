@@ -5,8 +5,8 @@ Read `Appends` from top to bottom, in the order in which its methods run:
     on_append    verifies the checksum of a gateway's frame; a gateway in the same process calls `take`
     _append      checks that this store leads the partition and knows all metrics
     _judge       judges each event (`partition.judge`), and writes the record to the log's buffer (`wal.writer`)
-    _flush       sends the record to the followers (`replication.driver`), and wakes a thread that syncs the log (`wal.threads`):
-                 at the end of the event loop iteration, and for takes as soon as their read is handled
+    _flush       at the end of the event loop iteration, sends the record to the followers (`replication.driver`), and wakes
+                 a thread that syncs the log (`wal.threads`)
     _take_synced the record is on this store's disk
     committed    the record is on a majority's disks: the gateway gets its response, and the events are folded (`fold_scheduler`)
 
@@ -115,7 +115,7 @@ class Appends:
         self._running: set[asyncio.Task[None]] = set()
         self._parked = ParkedAppends(store.offload, self.run)
         self._check_pages = store.check_pages
-        self._flush_due = self._has_unflushed_takes = False
+        self._flush_due = False
         self._waiting: defaultdict[int, deque[_Waiting]] = defaultdict(deque)  # by partition, in log order
         self._synced: deque[Group] = deque()  # from the log's thread
         self._synced_called = False
@@ -292,11 +292,7 @@ class Appends:
             judge.remember(partition, prepared)
             self._store.folding.add(partition, item, may_alert=prepared.may_alert)
             self._store.replicating.grown[number] = None
-            if request.kind == _TAKES and not self._has_unflushed_takes:
-                # An application waits for a take, and the rest of a busy iteration may take much longer than a sync.
-                self._flush_due = self._has_unflushed_takes = True
-                self._turn.defer(self._flush)
-            elif not self._flush_due:
+            if not self._flush_due:
                 self.sync_soon()
             if partition.judged.ledger.features and partition.judged.ledger.has_work and not at_ns:
                 # The answer waits for the overage and the alerts, so whoever has it can read them.
@@ -426,7 +422,7 @@ class Appends:
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._flush_due = self._has_unflushed_takes = False
+        self._flush_due = False
         if not self._halted:
             # The way over the network is the longer one.
             self._store.replicating.flush()
