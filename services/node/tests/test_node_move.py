@@ -62,7 +62,7 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.fold.schemas import ROLE_OVERAGE
+from tallymark_store.fold.schemas import ROLE_USAGE
 from tallymark_store.fold.spilled_copies import spilled_copies
 
 from .test_node_erasures import BEGIN, KEY, METER, StripeAccount, StripeServer, found_in, until
@@ -217,8 +217,11 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
 
 
 def usage_cells(fold) -> int:
-    """Return the number of cells without those of overage: the day on which a recount posts a difference depends on when it runs."""
-    overage = [slot for slot in range(fold.schemas.count) if fold.schemas.role_of(slot) == ROLE_OVERAGE]
+    """Return the number of cells without those of overage, payable or withheld.
+
+    The day on which a recount posts a difference depends on when it runs. `answers` compares the sums and the alerts.
+    """
+    overage = [slot for slot in range(fold.schemas.count) if fold.schemas.role_of(slot) != ROLE_USAGE]
     count = fold.state.cell_count
     for state in chain([fold.state.arrays], spilled_copies(fold)):
         cells = state.cells[: state.counters[Counters.CELLS], Cell.KEY]
