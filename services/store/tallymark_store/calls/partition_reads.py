@@ -37,6 +37,7 @@ from tallymark_store.calls.accounts_apart import with_accounts
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
 from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
 from tallymark_store.corrections.unsealed import unsealed
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
@@ -297,7 +298,7 @@ class PartitionReads:
                 more = await run(read.look)
                 if not len(more):
                     break
-                lacking = np.union1d(lacking, more)
+                lacking = sorted_distinct(lacking, more)
         return await self.run(partition, lambda: looked(begin), read)
 
     async def run(

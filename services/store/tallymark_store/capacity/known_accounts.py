@@ -12,6 +12,7 @@ import numpy as np
 
 from tallymark_core.layouts import Cell
 from tallymark_core.library import core
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
@@ -52,7 +53,7 @@ def _without_cells(partition: Partition) -> list[Accounts]:
 def _in_memory(fold: Fold, others: list[Accounts]) -> Accounts:
     cells = fold.state.cells.array[: fold.state.cell_rows]
     is_period = (combos_of(cells) == PERIOD) & (cells[:, Cell.KEY] != FREE)
-    return np.unique(np.concatenate([cells[is_period, Cell.ACCOUNT].view(np.uint64), *others]))
+    return sorted_distinct(cells[is_period, Cell.ACCOUNT].view(np.uint64), *others)
 
 
 def _with_file(found: Accounts, file: SpilledFile, metrics: int) -> Accounts:
@@ -62,4 +63,4 @@ def _with_file(found: Accounts, file: SpilledFile, metrics: int) -> Accounts:
         for first in range(start, end, _RECORDS_AT_ONCE):
             count = core.accounts_of_records(file.row, first, min(first + _RECORDS_AT_ONCE, end), accounts)
             parts.append(accounts[:count].copy())
-    return np.unique(np.concatenate(parts))
+    return sorted_distinct(*parts)

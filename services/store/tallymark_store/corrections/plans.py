@@ -20,6 +20,7 @@ from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules.corrections import amended_value, sealed_error
 from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cells import signed
 from tallymark_store.fold.correction_steps import Ints, SealedValue, Step, Use, packed
@@ -131,10 +132,10 @@ class Planner:
             for change in changes.values()
         ]
         covered = _offsets(change.covered for change in changes.values())
-        wanted = np.union1d(self._wanted, covered)
+        wanted = sorted_distinct(self._wanted, covered)
         values = self._values | {row[0]: row for change in changes.values() for row in change.values}
         self._flip(changes.values(), wanted)
-        after = _standing(np.setdiff1d(wanted, self._same), np.union1d(self._covered, covered), values)
+        after = _standing(np.setdiff1d(wanted, self._same), sorted_distinct(self._covered, covered), values)
         others = [one for found in earlier for one in found]
         times = [time for one in others for time in one.times or ()]
         return CorrectionPlan(
@@ -272,7 +273,7 @@ class Planner:
             change.events.append(held)
         others = [one for one in self._corrections if one is not correction]
         kept = _offsets([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
-        wanted = np.union1d(wanted_out(others), kept)
+        wanted = sorted_distinct(wanted_out(others), kept)
         self._flip(changes.values(), wanted)
         return CorrectionPlan(
             changes,
@@ -358,7 +359,7 @@ class Charging:
         plan, countings = self._plan, []
         remaining = [one for one in self._earlier if one is not plan.reverted]
         for standing, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
-            counted = np.unique(np.concatenate([NO_OFFSETS, *(one.covered for one in earlier)]))
+            counted = sorted_distinct(NO_OFFSETS, *(one.covered for one in earlier))
             countings.append((Counting(standing._replace(skipped=without(standing.skipped, counted))), sign))
         return countings
 
@@ -451,11 +452,11 @@ def _values_of(corrections: Iterable[Correction]) -> dict[int, list[int]]:
 def _covered_by(corrections: Iterable[Correction]) -> Ints:
     """Return the events that some correction has covered without giving them a sealed value."""
     covered = [without(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections]
-    return np.unique(np.concatenate([NO_OFFSETS, *covered]))
+    return sorted_distinct(NO_OFFSETS, *covered)
 
 
 def _standing(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Standing:
     """An event's sealed value counts as an event in its place would: also where the correction that has stored the event is reverted."""
     offsets = np.array(list(values), np.int64)
     counting = offsets[~are_among(offsets, covered)]
-    return Standing(np.union1d(wanted, offsets), [values[offset] for offset in counting.tolist()])
+    return Standing(sorted_distinct(wanted, offsets), [values[offset] for offset in counting.tolist()])

@@ -1,7 +1,9 @@
 """Appends that are set aside while a thread waits for the disk, and the later appends of the same producers.
 
-The thread reads the blocks of their event ids, or prepares the log's next segment. A parked append isn't judged yet, and has changed nothing. Appends of other producers pass it: they have no order with it, and
-their callers shouldn't wait for its disk.
+The thread reads the blocks of their event ids, or prepares the log's next segment. A parked append isn't judged yet, and has
+changed nothing. Appends of other producers pass it: they have no order with it, and their callers shouldn't wait for its disk.
+
+Each iteration of the event loop resumes one append. The parts of a resent batch are ready at the same time, and take milliseconds each.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ class ParkedAppends:
         self._offload = offload
         self._run = run
         self._count = self._bytes = 0
+        self._resuming = asyncio.Lock()
 
     def has_any(self, number: int, producers: frozenset[int]) -> bool:
         """Return whether an append of one of the producers is parked at a partition."""
@@ -87,12 +90,14 @@ class ParkedAppends:
             for ended in earlier:
                 await ended.wait()
             if wait is None:
+                await self._wait_for_iteration()
                 try:
                     resume(False)
                 except WouldWaitError as error:
                     wait = error.wait
             if wait is not None:
                 await self._offload(wait)
+                await self._wait_for_iteration()
                 resume(True)
         except Exception as error:  # no thread could be had
             request.refused(error)
@@ -103,3 +108,8 @@ class ParkedAppends:
             if not self.by_partition[number]:
                 del self.by_partition[number]
             own.ended.set()
+
+    async def _wait_for_iteration(self) -> None:
+        """Return in an iteration of the loop in which no other append is resumed."""
+        async with self._resuming:
+            await asyncio.sleep(0)

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Counters
 from tallymark_core.library import core
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.level_cells import has_levels
@@ -49,5 +50,4 @@ def active_accounts(
             state.native, schemas.arrays.native, firsts, start_ns, end_ns, after + 1, own, len(own)
         )
         found.append(own[:count])
-    accounts = np.sort(np.concatenate(found))
-    return np.delete(accounts, np.flatnonzero(accounts[1:] == accounts[:-1]))
+    return sorted_distinct(*found)

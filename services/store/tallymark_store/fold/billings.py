@@ -21,6 +21,7 @@ from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.fold.rules import LogRules
@@ -73,7 +74,7 @@ class Billings:
         """The accounts with a row, ascending."""
         count, known = self._accounts
         if count != self.count:
-            new = np.unique(self.rows["account"][count:])
+            new = sorted_distinct(self.rows["account"][count:])
             places = known.searchsorted(new)
             is_new = places == known.searchsorted(new, "right")
             self._accounts = self.count, np.insert(known, places[is_new], new[is_new])

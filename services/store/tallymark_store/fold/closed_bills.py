@@ -28,6 +28,7 @@ from tallymark_protocol.periods.bill_periods import (
     month_spec,
 )
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.bill_pages import EncodedBill, Page, encoded_bills, with_texts_of
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
@@ -195,7 +196,9 @@ class ClosedBills(msgspec.Struct):
             is_shed = entries["page"] >= kept
             if is_shed.any():
                 shed, self.entries[month] = entries[is_shed], entries[~is_shed]
-                pages = {one: encoded_bills(self.pages[one]) for one in np.unique(shed["page"]).tolist()}
+                pages = {
+                    one: encoded_bills(self.pages[one]) for one in sorted_distinct(shed["page"]).tolist()
+                }
                 self.add(month, [pages[page][position] for *_, page, position in shed.tolist()], records)
             if not len(self.entries[month]):
                 del self.entries[month]

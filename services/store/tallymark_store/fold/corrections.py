@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.messages import AdjustmentInfo, Amendment, CorrectionTerms, EventChoice
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.correction_steps import Ints, SealedValue, Step, unpacked
 from tallymark_store.fold.erased import ERASED_TEXT
 
@@ -208,7 +209,7 @@ def are_among(offsets: Ints, ascending: Ints) -> npt.NDArray[np.bool_]:
 
 def merged(ascending: Ints, more: Ints) -> Ints:
     """Return a sorted array with further offsets."""
-    more = np.unique(more[~are_among(more, ascending)])
+    more = sorted_distinct(more[~are_among(more, ascending)])
     return np.insert(ascending, ascending.searchsorted(more), more) if len(more) else ascending
 
 

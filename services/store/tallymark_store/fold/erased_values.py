@@ -23,6 +23,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
 from tallymark_protocol import limits
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import units
 from tallymark_store.fold.dimensions import C_CODES, VALUES, WIDTH, Dimensions
 from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
@@ -126,7 +127,7 @@ def _are_free(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
 
 def _kept_combos(fold: Fold, erased: Erased) -> Ints:
     """Return the combinations of accounts that aren't erased: at least those of metrics with free dimensions."""
-    slots = np.unique(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
+    slots = sorted_distinct(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
     days_in_files = (spilled_copies(fold, 2 * slot) for slot in slots.tolist())
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
     for state in itertools.chain([fold.state.arrays], *days_in_files):

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, C_PROPERTY_BYTES, C_TIME_ENCODING
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, read_time, sent_times
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.schemas import SchemaTable
 
 LEVEL: Final = "tallymark.level"  # the property of a change that has the level
@@ -91,4 +92,4 @@ class LevelMarks(msgspec.Struct):
         times = np.where(times == lay.TIME_ABSENT, append_ns, times)
         if (is_early := times <= self.latest_ns).any():
             accounts = account_numbers(data, columns)[is_watched][is_early]
-            self.mark(np.unique(accounts).tolist(), int(times.min()), offset)
+            self.mark(sorted_distinct(accounts).tolist(), int(times.min()), offset)

@@ -18,6 +18,7 @@ import numpy as np
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.correction_steps import Charges, Ints, Step, Use, unpacked
 from tallymark_store.ledger.given_back import Cost, Voided, is_forgotten
 from tallymark_store.ledger.tables import number_of
@@ -99,7 +100,7 @@ class CorrectedUses(NamedTuple):
             if rows and (row := core.find_month(ledger.tables.native, rows[0], int(times.min()))) >= 0:
                 offsets += [int(ledger.tables.months[row][name]) for name in ("bare_start", "bare_end")]
             times = times[times >= month.end_ns]
-        return np.unique(np.array(instants, np.int64)), np.unique(np.array(offsets, np.int64))
+        return sorted_distinct(np.array(instants, np.int64)), sorted_distinct(np.array(offsets, np.int64))
 
     def _rows(self, event: Voided, cost: Cost) -> list[int]:
         return list(self.ledger.tables.chain(event.account, self.ledger.place_of(cost.uid)))

@@ -12,6 +12,7 @@ from tallymark_protocol.messages import MonthRow, MonthsPage
 from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, PeriodSpec
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.ended_months import EndedMonths, Month
 from tallymark_store.ledger.state import Ledger
 
@@ -57,7 +58,7 @@ def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: 
     if after >= 0:
         accounts = accounts[accounts > np.uint64(after)]
     shed = islice(ended.accounts(ended.shed_months(starts), after), count)
-    return sorted({*np.unique(accounts)[:count].tolist(), *shed})[:count]
+    return sorted({*sorted_distinct(accounts)[:count].tolist(), *shed})[:count]
 
 
 def months_with_usage(

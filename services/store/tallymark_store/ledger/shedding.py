@@ -11,12 +11,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import numpy as np
 from msgspec.structs import replace
 
 from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.ended_months import (
     MONTH_NS_MAX,
@@ -67,7 +67,7 @@ def chains_to_shed(ledger: Ledger, last_month: int) -> list[tuple[int, int]]:
     # Rows that count in no month, such as those of a staged load.
     usages = tables.usages[(lasts >= 0) & (lasts < end_ns - MONTH_NS_MAX)]
     for place in sorted(ledger.versions.beginnings):
-        accounts = np.union1d(*(rows["account"][rows["feature"] == place] for rows in (months, usages)))
+        accounts = sorted_distinct(*(rows["account"][rows["feature"] == place] for rows in (months, usages)))
         found += [(account, place) for account in accounts.tolist()]
     return found
 

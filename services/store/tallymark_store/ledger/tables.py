@@ -17,6 +17,7 @@ from tallymark_core.layouts import ChangeHints, LedgerCounters
 from tallymark_core.library import Structure, core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.ledger.arrays import Ints
@@ -359,7 +360,7 @@ class Tables:
         """Return the first grants of the chains whose recounts the records from an offset on have made due. These records aren't committed."""
         rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
         rows = rows[rows >= 0]
-        found: Rows = self.grants[np.unique(rows[self.annexes_of(rows)["is_stale"] != 0])]
+        found: Rows = self.grants[sorted_distinct(rows[self.annexes_of(rows)["is_stale"] != 0])]
         return found
 
     def make_stale(self, offset: int, firsts: Ints) -> None:

@@ -41,6 +41,7 @@ from tallymark_protocol.chunks.single_events import (
 )
 from tallymark_protocol.definitions.senders import IMPERSONAL_KEYS
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.erased import Erased
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -85,7 +86,7 @@ def _of_ledgers(payload: Bytes, columns: Ints) -> Mask:
     sets = property_numbers(payload, columns)
     impersonal = [
         number
-        for number in np.unique(sets[found]).tolist()
+        for number in sorted_distinct(sets[found]).tolist()
         if parse_properties(property_set_at(payload, columns, number)).keys() <= IMPERSONAL_KEYS
     ]
     return found & np.isin(sets, impersonal)

@@ -19,6 +19,7 @@ from tallymark_protocol.chunks.single_events import account_numbers, metric_numb
 from tallymark_protocol.definitions.loads import MARK_DIGITS, part_prefix
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -72,14 +73,14 @@ class Restrictions:
 
     def use_accounts(self, accounts: Accounts) -> None:
         """Take the accounts that the partition had when the restrictions began."""
-        self._accounts, self._admitted = np.unique(np.concatenate([accounts, *self._admitted])), []
+        self._accounts, self._admitted = sorted_distinct(accounts, *self._admitted), []
 
     def admit(self, accounts: Accounts) -> None:
         """Count accounts as known: something is stored for them."""
         if self._accounts is None:
-            self._admitted.append(np.unique(accounts))
+            self._admitted.append(sorted_distinct(accounts))
         elif (is_new := self._are_new(accounts)).any():
-            self._accounts = np.union1d(self._accounts, accounts[is_new])
+            self._accounts = sorted_distinct(self._accounts, accounts[is_new])
 
     def refuses_account(self, account: int) -> bool:
         """Return whether an account is refused. If it isn't, it counts as known."""

@@ -40,6 +40,7 @@ from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.model import Event
 from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.judge import chunk_words, counts_of, ids_of
 from tallymark_store.partition.partition import Partition
@@ -186,7 +187,7 @@ class _Voided:
     def before(self, accounts: Words, uids: Words, offsets: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
         """Return whether each event was voided below the end that belongs to it; `uids` are those of voided events."""
         origins, copies = self._rules.origins(self._number, offsets), np.empty(len(offsets), np.int64)
-        for origin in np.unique(origins).tolist():
+        for origin in sorted_distinct(origins).tolist():
             chosen = np.flatnonzero(origins == origin)
             lo, hi = np.empty(len(chosen), np.uint64), np.empty(len(chosen), np.uint64)
             core.copy_keys(origin, accounts[chosen], uids[chosen], offsets[chosen], len(chosen), lo, hi)

@@ -16,6 +16,7 @@ from tallymark_protocol.chunks.payload import metric_codes, parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
 from tallymark_protocol.definitions.voids import copy_properties, id_of_copy
 from tallymark_protocol.model import Event
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.derived_events import PRODUCER
 from tallymark_store.partition.judge import chunk_words, counts_of
@@ -47,7 +48,7 @@ def with_twins(
     added = metrics[first_added:]
     twins = [
         first_added + int(np.flatnonzero(added == number)[rank])
-        for number in np.unique(added).tolist()
+        for number in sorted_distinct(added).tolist()
         if codes[number] in seconds
     ]
     return [event, *twins]

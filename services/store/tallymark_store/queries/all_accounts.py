@@ -21,6 +21,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.day_cells import NO_SELECTION, everywhere, period_cells, scan_days
 from tallymark_store.fold.dimensions import C_CODES, C_SLOT
@@ -265,7 +266,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         by_sign = {slot.number: slot.sign for slot in slots}
         for state, signs in self._cells_by_sign(by_sign, 0, int(starts[0]), int(ends[-1])):
             self._scan.add_days(state, ranges, signs, groups, lacking)
-        return np.unique(lacking[1 : 1 + lacking[0]])
+        return sorted_distinct(lacking[1 : 1 + lacking[0]])
 
     def _set_groups(self, groups: IntArray, slot: _Slot, first: int, end: int) -> None:
         """Write the numbers of the scan's groups for a slot's combinations of dimension values, -1 where a filter refuses them.
@@ -300,7 +301,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         found = [np.zeros(0, np.int64)]
         for state in everywhere(self._fold, 2 * slot, first, end):
             rows = scan_days(self._fold, state, slot, first, end, NO_SELECTION)
-            found.append(np.unique(state.cells[rows[rows >= 0], Cell.KEY] >> 32))
+            found.append(sorted_distinct(state.cells[rows[rows >= 0], Cell.KEY] >> 32))
         return np.concatenate(found)
 
     # ------------------------------------------------------------ the answer

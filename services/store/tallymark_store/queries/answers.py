@@ -46,6 +46,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.alert_records import AlertChoice
@@ -91,7 +92,7 @@ def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[
     """Begin a read of all accounts, and take from the cells what they have. `begin` gets the days whose cells are incomplete."""
     read, lacking = begin(NO_DAYS), NO_DAYS
     while len(more := read.look()):
-        read = begin(lacking := np.union1d(lacking, more))
+        read = begin(lacking := sorted_distinct(lacking, more))
     return read
 
 

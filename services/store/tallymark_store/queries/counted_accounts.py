@@ -11,6 +11,7 @@ from tallymark_core.layouts import ScanRow
 from tallymark_protocol import limits
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.account_rows import IntArray, joined, listed, ranked, subtracted, summed, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead, needs_accounts
@@ -61,7 +62,7 @@ class CountedAccountsRead(AllAccountsRead[TotalsResult]):
 
     def look(self) -> IntArray:
         """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again."""
-        return np.unique(np.concatenate([member.read.look() for member in self._members]))
+        return sorted_distinct(*[member.read.look() for member in self._members])
 
     def _join(self) -> TotalsResult:
         groups: dict[GroupKey, int] = {}

@@ -21,6 +21,7 @@ from tallymark_protocol.arithmetic.quotients import Held
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals
 from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, Total, plus
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.dimensions import C_CODES
 from tallymark_store.fold.level_cells import LEVEL_START, all_levels
@@ -131,7 +132,7 @@ class AllChanges:
         ended = np.array(sorted(self._amounts_end), np.uint64)
         # An account's rows stay together, and an account whose amounts end is worked out by itself.
         starts = accounts.searchsorted(np.concatenate([accounts[::_ROWS_AT_ONCE], ended]))
-        cuts = np.unique(np.concatenate([starts, accounts.searchsorted(ended, side="right"), [len(rows)]]))
+        cuts = sorted_distinct(starts, accounts.searchsorted(ended, side="right"), [len(rows)])
         for start, end in zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True):
             found = self._totals_of(rows[start:end], self._amounts_end.get(int(accounts[start]), TIME_END_NS))
             if len(found.accounts):
@@ -237,7 +238,7 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
                 if levels is None:
                     return np.array([LEVEL_START], np.int64)
                 self._levels.append(levels)
-        return np.unique(np.concatenate([read.look() for read in self._reads]))
+        return sorted_distinct(*[read.look() for read in self._reads])
 
 
 def _levels_of(fold: Fold, question: Question, *, keeps_zero: bool) -> Levels | None:

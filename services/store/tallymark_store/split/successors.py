@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.disk import Disk
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.mix64 import mixed
 from tallymark_store.partition.prepared import Ints
 
@@ -56,7 +57,7 @@ class Successors:
         edges = np.searchsorted(places[order], np.arange(len(self) + 1))
         common = order[: edges[0]]
         for first, end in itertools.pairwise(edges.tolist()):
-            yield np.union1d(common, order[first:end]) if len(common) else order[first:end]
+            yield sorted_distinct(common, order[first:end]) if len(common) else order[first:end]
 
 
 class Owners:

@@ -23,6 +23,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_cells
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold, units
 from tallymark_store.fold.cell_months import KEY_COUNT, keys_of_records
 from tallymark_store.fold.cells import FREE, NO_COMBO, PERIOD
@@ -102,8 +103,8 @@ class TotalsSplit:
         combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
         for records in itertools.chain.from_iterable(map(bins.pieces, months)):
             kinds = units.combos_of(records)
-            combos = np.union1d(combos, kinds[units.has_combo(kinds)])
-            of_others = np.union1d(of_others, combos_of_others(records, self._erased))
+            combos = sorted_distinct(combos, kinds[units.has_combo(kinds)])
+            of_others = sorted_distinct(of_others, combos_of_others(records, self._erased))
             more_cells, more_members = units.counts_of(records)
             cells, members = cells + more_cells, members + more_members
         names = [checkpoint.cells_name(0, month % KEY_COUNT) for month in months]
@@ -136,7 +137,7 @@ class TotalsSplit:
             combos = np.concatenate((filed.combos, np.setdiff1d(kinds[units.has_combo(kinds)], filed.combos)))
             dimensions = _dimensions_of(snapshot, combos, is_heir=number == fold.partition)
             if fold.erased.end:
-                kept = np.union1d(filed.combos_of_others, combos_of_others(own, fold.erased))
+                kept = sorted_distinct(filed.combos_of_others, combos_of_others(own, fold.erased))
                 dimensions = _only_with_texts_of(
                     1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
                 )

@@ -17,6 +17,7 @@ import numpy.typing as npt
 from tallymark_core.library import core
 from tallymark_runtime.disk.mappings import is_mapped
 from tallymark_runtime.system.system_calls import is_in_memory
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.wal.errors import WouldWaitError
 
 Ints = npt.NDArray[np.int64]
@@ -85,7 +86,7 @@ def _page_numbers(view: npt.NDArray[Any], starts: Ints, ends: Ints) -> Ints:
     """Return the addresses of the ranges' pages, divided by the size of a page, ascending."""
     firsts = (view.ctypes.data + starts) // _PAGE_BYTES
     counts = (view.ctypes.data + ends - 1) // _PAGE_BYTES - firsts + 1
-    return np.unique(np.repeat(firsts - counts.cumsum() + counts, counts) + np.arange(counts.sum()))
+    return sorted_distinct(np.repeat(firsts - counts.cumsum() + counts, counts) + np.arange(counts.sum()))
 
 
 PageCheck = Callable[[Loadable], None]

@@ -22,6 +22,7 @@ import numpy as np
 
 from tallymark_protocol.errors import ServerError
 from tallymark_runtime.disk import Disk, File
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.wal.errors import LogVersionError
 from tallymark_store.wal.format import (
     SEGMENT_HEADER_BYTES,
@@ -247,7 +248,7 @@ def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
         rows = index.column("segment")
         ends = index.column("position") + index.column("length")
         gone = np.zeros(len(index), np.bool_)
-        for segment in np.unique(rows).tolist():
+        for segment in sorted_distinct(rows).tolist():
             gone |= (rows == segment) & (ends > limits.get(segment, 0))
         if gone.any():
             row = index.row(int(gone.argmax()))

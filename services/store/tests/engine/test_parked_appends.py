@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 
 import pytest
 
@@ -113,3 +114,21 @@ async def test_parked_appends_are_bounded(
     disk.may_go_on.set()
     await parked
     assert reasons(await send(cluster, with_ids(range(45, 55)), (3, 0))) == [Reason.DUPLICATE] * 5
+
+
+async def test_the_loop_serves_others_between_two_appends_that_are_ready_together() -> None:
+    loop, steps, tasks = asyncio.get_running_loop(), [], []
+
+    async def offload(_: object) -> None:
+        await asyncio.sleep(0)
+
+    def resume(_: bool) -> None:
+        steps.append("resumed")
+        loop.call_soon(steps.append, "served")
+
+    parked = parked_appends.ParkedAppends(offload, lambda work: tasks.append(loop.create_task(work)))
+    for partition in range(4):
+        request = SimpleNamespace(header=SimpleNamespace(partition=partition), payload=b"")
+        parked.park(request, frozenset({1}), (lambda: None) if partition % 2 else None, resume)
+    await asyncio.gather(*tasks)
+    assert steps == ["resumed", "served"] * 4

@@ -18,6 +18,7 @@ from tallymark_store.calls.bills.layouts import Layout, Layouts, Subject
 from tallymark_store.calls.bills.stored_bills import months_within, reach_of
 from tallymark_store.calls.bills.usage_lines import UsageLines
 from tallymark_store.corrections.month_accounts import recorded_accounts
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
@@ -94,7 +95,7 @@ class PageAccounts:
     def _add_first_of(self, accounts: npt.NDArray[np.uint64]) -> None:
         if self._read.after >= 0:
             accounts = accounts[accounts > np.uint64(self._read.after)]
-        self._add_first(np.unique(accounts[accounts <= np.uint64(self._last)])[: self._count].tolist())
+        self._add_first(sorted_distinct(accounts[accounts <= np.uint64(self._last)])[: self._count].tolist())
 
     @property
     def _count(self) -> int:

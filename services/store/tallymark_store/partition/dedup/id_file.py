@@ -38,6 +38,7 @@ from tallymark_runtime.disk import Disk, File, FileMissingError
 from tallymark_runtime.disk.mappings import expect_random_reads
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_runtime.system import system_calls
+from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.wal.pages import Pages
 
 ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("offset", "<i8")])
@@ -220,7 +221,7 @@ class IdFile:
 
     def pieces(self) -> Iterator[U64]:
         """Yield the words of all entries, verified, in pieces that keep equal first halves of keys together. Raises IdFileError."""
-        lows = [0, *np.unique(self._fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
+        lows = [0, *sorted_distinct(self._fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
         with contextlib.closing(self.reader()) as reader:
             for low, past in itertools.pairwise(lows):
                 yield self.between(reader, low, past)
@@ -446,7 +447,7 @@ class IdMerge:
         self._floor = floor_offset
         # Between two of these keys there is a bounded number of blocks, however the keys are spread.
         fences = np.sort(np.concatenate([file.fences for file in files]))
-        self._lows = np.unique(fences[::MERGE_BLOCKS])
+        self._lows = sorted_distinct(fences[::MERGE_BLOCKS])
         self._lows[0] = 0
         self._next = 0
         self._out: U64 = np.zeros(0, dtype=np.uint64)  # kept: touching fresh pages takes longer than merging
