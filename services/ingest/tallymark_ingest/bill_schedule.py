@@ -3,7 +3,8 @@
 Every gateway runs these jobs. A redundant run finds nothing to do, and isn't recorded in the audit log.
 
 The coordinator has the month at which the next closing begins, so a cluster that was off catches up. Without that record, only the
-two latest months are closed: months from before the setting was turned on stay open.
+two latest months are closed: months from before the setting was turned on stay open. The record only moves forward, so that a
+gateway whose clock is behind doesn't make the others catch up on such months.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class BillSchedule:
             record = await self._coordinator.get(CLOSING_MONTH)
             saved = int(record.value) if record is not None and record.value.isdigit() else None
             for one in range(month - 1 if saved is None else min(saved, month - 1), month + 1):
-                if one < month and one != saved:
+                if one < month and (saved is None or saved < one):
                     await self._coordinator.put(CLOSING_MONTH, str(one).encode())
                 await client.operations._run(CloseRequest(one, days=self._days), _CALL_S)
             self._done_day = day
