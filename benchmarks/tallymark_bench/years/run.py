@@ -95,9 +95,9 @@ async def live(plan: Plan, folder: Path) -> Result:
 async def _live_month(server: Server, business: Business, month: int, *, is_measured: bool) -> float:
     """Send a month's usage, and close the month. Return the closing's processor time."""
     end_ns = month_start_ns(month + 1)
-    await server.client.advance_clock(to=end_ns - HOUR_NS)
+    await server.advance_clock(end_ns - HOUR_NS)
     await business.use(server.client, month)
-    await server.client.advance_clock(to=end_ns + HOUR_NS)
+    await server.advance_clock(end_ns + HOUR_NS)
     if is_measured:
         await server.wait_quiet()
     return await server.cost_s(lambda one: business.close(server.client, one), [month])

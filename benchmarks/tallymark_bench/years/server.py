@@ -38,6 +38,10 @@ class Server:
         text = Path(f"/proc/{self.target.process.pid}/{file}").read_text(encoding="ascii")
         return int(re.findall(rf"^{field}:\s+(\d+)", text, re.MULTILINE)[0])
 
+    async def advance_clock(self, to_ns: int) -> None:
+        """Move the test clock. Shedding a month of 100,000 accounts can take longer than the call's default timeout."""
+        await self.client.advance_clock(to=to_ns, timeout=_CALL_S)
+
     async def wait_quiet(self) -> None:
         """Wait until the work in the background has ended."""
         quiet_s = 0.0
