@@ -12,6 +12,7 @@ from tallymark import (
     AggType,
     Allowance,
     AsyncClient,
+    BackpressureError,
     Draw,
     Event,
     Feature,
@@ -141,16 +142,19 @@ async def test_a_client_that_hangs_delays_one_stop(tmp_path, monkeypatch):
 
 
 @pytest.mark.ci
-async def test_a_client_follows_the_clock_after_a_watch_has_timed_out(tmp_path, monkeypatch):
+@pytest.mark.parametrize("error", [TimeoutError(), BackpressureError("too many calls are in flight")])
+async def test_a_client_follows_the_clock_after_a_busy_server_has_failed_a_watch(
+    tmp_path, monkeypatch, error
+):
     watch, failed = clock_watchers.ClockWatchers.watch, set()
 
-    async def late_once(self, connection, call):
+    async def fail_once(self, connection, call):
         if call.seen and connection not in failed:
             failed.add(connection)
-            raise TimeoutError
+            raise error
         return await watch(self, connection, call)
 
-    monkeypatch.setattr(clock_watchers.ClockWatchers, "watch", late_once)
+    monkeypatch.setattr(clock_watchers.ClockWatchers, "watch", fail_once)
     async with (
         dev.running(settings(tmp_path, test_clock="2027-01-01")) as node,
         AsyncClient(node.address) as client,

@@ -258,17 +258,19 @@ class Gateways(LinkOwner):
 
     async def _watch_clock(self, link: Link) -> None:
         """Follow a test clock while a link stands. Each call tells the server that the last answer has had its effect."""
-        seen = 0
+        seen = failures = 0
         with contextlib.suppress(TallymarkError):
             while link is self.link:
                 began_ns, reply = self._clock_ns(), Reply(self._loop)
                 link.request(reply, _CALL, encode(ClockWatch(seen)), timeout_s=_WATCH_SECONDS)
                 try:
-                    found = decode(ClockTime, (await reply.future).body)
+                    found, failures = decode(ClockTime, (await reply.future).body), 0
                 except TallymarkError as error:
-                    if error.code == ErrorCode.TIMEOUT:  # a busy server has missed the end of the wait
-                        continue
-                    raise
+                    if not error.retriable:
+                        raise
+                    failures += 1  # a busy server has refused the call, or missed the end of its wait
+                    await asyncio.sleep(backoff_seconds(failures, self._rng))
+                    continue
                 if found.announcement != seen and self._on_test_clock is not None:
                     await self._on_test_clock()
                 self._offset_ns, seen = found.now_ns - found.waited_ns - began_ns, found.announcement
