@@ -276,6 +276,7 @@ async def with_small_id_files(cluster: Cluster, monkeypatch: pytest.MonkeyPatch)
     for turn in range(4):
         await fill(cluster, turn, 1)
         await node.store.wait_applied(node.store.partitions[0])
+        await node.parts.spilling.catch_up()  # else it writes files of cells at a time of its own
         await taker(cluster).take([0])
     assert len(node.manifests[0].id_files) == 4
     return node
