@@ -272,6 +272,8 @@ export interface Entitlement {
   maxOverage: Exact | null;
   /** The amount that earlier months have carried into this month, used or not. */
   rolledOver: Exact;
+  /** What the amounts are shown in, such as "USD". */
+  unit: string | null;
 }
 
 /** How much of a feature a plan includes. */
@@ -689,6 +691,8 @@ export interface Feature {
   alertBelow?: Amount[] | undefined;
   /** Caps for every account. */
   caps?: Cap[] | undefined;
+  /** What the amounts are shown in. `decimals` are those of the rates: with `{ name: "USD", decimals: 9 }`, a rate of 2500 is $0.0000025. */
+  unit?: { name: string; decimals?: number | undefined } | undefined;
 }
 
 export interface Definitions<T, Stored = T> {

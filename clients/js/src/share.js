@@ -77,7 +77,7 @@ export class Share {
   /** Subtracts a cost that the share covers, and returns the result of the take. */
   take(cost) {
     this.#remaining -= cost;
-    const left = this.#left === null ? null : amountText(this.#left + this.#remaining * BigInt(this.rate));
+    const left = this.#left === null ? null : amountText(this.#left + this.#remaining * BigInt(this.rate) / 10n ** BigInt(this.#answer.rateDecimals ?? 0));
     return { allowed: true, left, resetsAt: this.#answer.resetsAt, reason: null, over: this.#answer.over, cap: null, message: "", retryAfter: null };
   }
 }

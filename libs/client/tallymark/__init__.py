@@ -14,6 +14,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     middleware.py  what both kinds of middleware decide
 #     client.py      the asynchronous client: construction, connecting and closing
 #     history/       stored events: bills, explanations, corrections, statements and backfills
+#     models/        the hook that meters the clients of language models
 #     limits/        subscriptions, grants, takes, reservations and entitlements
 #     cluster/       administration: metrics, features, loads, keys, webhooks and so on
 #     reading/       queries for usage, events and alerts
@@ -80,6 +81,7 @@ from tallymark.history.explanations import Explanation, Line
 from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.history.statements import Statement
 from tallymark.limits.reservations import AsyncReservation
+from tallymark.models.payers import billed_to
 from tallymark.reading.alerts import AlertSubscription, AsyncAlerts
 from tallymark.tracking.queues import OutboxFullError
 from tallymark.tracking.refusals import RefusedEvent
@@ -116,6 +118,7 @@ from tallymark_protocol.model import (
     PropertySets,
     Rollover,
     UniqueType,
+    Unit,
 )
 from tallymark_protocol.periods.boundaries import (
     Period,
@@ -247,11 +250,13 @@ __all__ = [
     "UnavailableError",
     "Unclear",
     "UniqueType",
+    "Unit",
     "Usage",
     "UsageLine",
     "Voided",
     "Webhook",
     "Webhooks",
+    "billed_to",
     "current_billing_period",
     "current_month",
     "current_period",

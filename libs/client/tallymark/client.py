@@ -9,7 +9,7 @@ import random
 import weakref
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 
 from tallymark import hosts
 from tallymark.cluster.accounts import AsyncAccounts
@@ -38,6 +38,9 @@ from tallymark.limits.calls import AsyncLimitCalls
 from tallymark.limits.reservations import Aggregations
 from tallymark.limits.subscriptions import AsyncSubscriptionCalls
 from tallymark.limits.unanswered_takes import UnansweredTakes
+from tallymark.models.calls import MeterOptions
+from tallymark.models.hook import Waiter, metered
+from tallymark.models.requests import Assumptions
 from tallymark.reading.alerts import AsyncAlerts
 from tallymark.tracking.calls import track_options
 from tallymark.tracking.queues import MemoryQueue
@@ -47,6 +50,8 @@ from tallymark_framing.identity import Identity
 from tallymark_protocol.errors import TallymarkError
 
 __all__ = ["CLOSE_SECONDS", "TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "AsyncClient"]
+
+T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 30.0
 CLOSE_SECONDS: Final = 10.0
@@ -124,6 +129,7 @@ class AsyncClient(
         self._unchecked_takes = 0
         self._watcher: asyncio.Task[None] | None = None  # waits for the end of the tracker's loop
         self._at_exit: Callable[[], None] | None = None  # of a blocking client, in place of `_finish_at_exit`
+        self._waiter: Waiter | None = None  # the blocking client that runs this one
         self._names = NameCache(self._call_until)
         self.operations = AsyncOperations(self)
         self.accounts = AsyncAccounts(self, self.operations)
@@ -163,6 +169,39 @@ class AsyncClient(
         if self._track_options.outbox is not None:
             self._start_tracker()  # it sends what earlier processes have left
         return self
+
+    def meter(
+        self,
+        provider: T,
+        feature: str,
+        *,
+        require_account: bool = True,
+        unmeasured_tokens: int = 10_000,
+        output_tokens: int = 4_096,
+        seconds: float = 900.0,
+        timeout: float = 5.0,
+    ) -> T:
+        """Return a copy of a client of OpenAI or Anthropic whose calls are limited and billed: `client.meter(OpenAI(), "ai")`.
+
+        Each call reserves what it can cost for the account of `billed_to`, and then settles the provider's count. Before the model is
+        called, it raises `LimitReachedError` if too little is left, `InvalidRequestError` if it has no account or no rate, and
+        `UnavailableError` in an outage. A `Client` meters blocking clients, and an `AsyncClient` asynchronous ones. Neither needs `connect`.
+
+        Args:
+            provider: such as `OpenAI()` or `AsyncAnthropic()`. It stays unmetered itself.
+            feature: the feature's code. `tallymark rates` writes its definition.
+            require_account: False lets a call without an account through, unmetered.
+            unmeasured_tokens: what is reserved for each image, file, stored conversation or search.
+            output_tokens: what is reserved for a call without a maximum of output.
+            seconds: after which the reservation of a call expires, if its process has died.
+            timeout: in seconds, for each of the two requests to the server that precede a call.
+
+        Raises:
+            InvalidRequestError: `provider` is no such client, or an option is invalid.
+        """
+        assumed = Assumptions(unmeasured_tokens, output_tokens)
+        options = MeterOptions(feature, require_account, assumed, seconds, timeout).checked()
+        return metered(provider, self, self._waiter, options)
 
     def _open(self) -> None:
         """Start connecting, on the running loop."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 from msgspec import Meta
 
@@ -12,6 +12,7 @@ from tallymark_documents import values
 AMOUNT = Meta(
     description="In units. Null: unlimited.", extra_json_schema={"type": ["number", "string", "null"]}
 )
+UnitName = Annotated[str | None, Meta(description="What the feature's amounts are shown in, such as USD.")]
 
 
 def amount_of(given: Any, decimals: int | None) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -10,6 +11,7 @@ from msgspec import Meta
 import tallymark
 from tallymark_documents import values
 from tallymark_documents.adjustments import AdjustmentOut, adjustment_fields
+from tallymark_documents.amounts import UnitName
 from tallymark_documents.periods import interval
 from tallymark_documents.plan_lines import PlanLine, plan_line
 from tallymark_documents.usage import Interval
@@ -60,6 +62,7 @@ class FeatureLine(FeatureShare, frozen=True, kw_only=True):
         str, Meta(description="The part of `over` that came under a hard limit or in a trial.")
     ]
     accounts: list[FeatureShare]
+    unit: UnitName
 
 
 class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
@@ -72,6 +75,7 @@ class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
         list[GroupTotal] | None,
         Meta(description="The difference for each combination of dimension values; null if unknown."),
     ]
+    unit: UnitName
 
 
 class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,8 +95,10 @@ class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
     adjustments: list[AdjustmentLine]
 
 
-def bill_document(bill: tallymark.Bill, *, is_for_customer: bool = False) -> BillDocument:
-    """Return a bill for JSON. A customer doesn't get the names of corrections."""
+def bill_document(
+    bill: tallymark.Bill, unit_name: Callable[[str], str | None], *, is_for_customer: bool = False
+) -> BillDocument:
+    """Return a bill for JSON; `unit_name` returns that of a feature. A customer doesn't get the names of corrections."""
     return BillDocument(
         account=bill.account,
         month=bill.month,
@@ -102,9 +108,12 @@ def bill_document(bill: tallymark.Bill, *, is_for_customer: bool = False) -> Bil
         is_changing=bill.is_changing,
         plans=[*map(plan_line, bill.plans)],
         usage=[*map(_usage_line, bill.usage)],
-        features=[*map(_feature_line, bill.features)],
+        features=[_feature_line(one, unit_name(one.feature)) for one in bill.features],
         adjustments=[
-            _adjustment_line(msgspec.structs.replace(one, correction="") if is_for_customer else one)
+            _adjustment_line(
+                msgspec.structs.replace(one, correction="") if is_for_customer else one,
+                unit_name(one.feature),
+            )
             for one in bill.adjustments
         ],
     )
@@ -129,7 +138,7 @@ def _usage_line(line: tallymark.UsageLine) -> UsageLine:
     )
 
 
-def _feature_line(line: tallymark.FeatureLine) -> FeatureLine:
+def _feature_line(line: tallymark.FeatureLine, unit: str | None) -> FeatureLine:
     def fields(month: tallymark.FeatureUsage) -> dict[str, Any]:
         amounts = {
             name: values.shown(getattr(month, name), line.decimals) for name in ("used", "included", "over")
@@ -141,14 +150,16 @@ def _feature_line(line: tallymark.FeatureLine) -> FeatureLine:
         feature=line.feature,
         over_hard_limit=values.shown(line.over_hard_limit, line.decimals),
         accounts=[FeatureShare(**fields(one)) for one in line.accounts],
+        unit=unit,
     )
 
 
-def _adjustment_line(line: tallymark.AdjustmentLine) -> AdjustmentLine:
+def _adjustment_line(line: tallymark.AdjustmentLine, unit: str | None) -> AdjustmentLine:
     return AdjustmentLine(
         **adjustment_fields(line, line.decimals),
         feature=line.feature or None,
         included=values.shown(line.included, line.decimals),
         over_hard_limit=values.shown(line.over_hard_limit, line.decimals),
         groups=None if line.groups is None else [_group_total(*one) for one in line.groups],
+        unit=unit,
     )

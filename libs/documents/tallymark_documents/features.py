@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from tallymark import Draw, Feature
+from tallymark import Draw, Feature, Unit
 from tallymark_documents import values
 from tallymark_documents.amounts import AMOUNT, amount_of
 from tallymark_documents.caps import CapDocument, cap_documents, caps_of
@@ -30,6 +30,15 @@ class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ]
         | UnsetType
     ) = UNSET
+
+
+class UnitDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a feature's amounts are shown in."""
+
+    name: Annotated[str, Meta(description="A currency's code, such as USD, or a word, such as credits.")]
+    decimals: Annotated[
+        int, Meta(description="Of the rates: with 9, a rate of 2500 is 0.0000025. They can't change.")
+    ] = 0
 
 
 D = TypeVar("D", Draw, DrawDocument)
@@ -57,6 +66,12 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
         | UnsetType
     ) = UNSET
     caps: Annotated[list[CapDocument], Meta(description="Caps for every account.")] | UnsetType = UNSET
+    unit: UnitDocument | UnsetType = UNSET
+
+
+def unit_of(document: FeatureDocument) -> Unit | None:
+    """Return the unit that a document gives its feature."""
+    return Unit(document.unit.name, document.unit.decimals) if document.unit else None
 
 
 def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
@@ -75,6 +90,7 @@ def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
         alert_at_percent=document.alert_at_percent or [],
         alert_below=[amount_of(mark, decimals) or 0 for mark in document.alert_below or []],
         caps=caps_of(document.caps, decimals),
+        unit=unit_of(document),
     )
 
 
@@ -89,4 +105,5 @@ def feature_document(feature: Feature, decimals: int | None) -> FeatureDocument:
         alert_at_percent=feature.alert_at_percent or UNSET,
         alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
         caps=cap_documents(feature.caps, decimals),
+        unit=UnitDocument(feature.unit.name, feature.unit.decimals) if feature.unit else UNSET,
     )

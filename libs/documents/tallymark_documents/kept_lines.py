@@ -15,6 +15,7 @@ from tallymark_documents.events import event_of
 from tallymark_documents.usage import Account, NewEvent
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
+from tallymark_protocol.rules.model_calls import ESTIMATED
 
 
 class _Event(msgspec.Struct, array_like=True):
@@ -35,6 +36,7 @@ class _Settlement(msgspec.Struct, tag="settlement"):
     called_at: str
     used: dict[str, Any] = {}
     properties: dict[str, str] = {}
+    estimated: list[str] = []
     time: str | None = None
 
 
@@ -82,7 +84,12 @@ def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) ->
     if isinstance(errand, _Refund):
         return entries.Refund(errand.queued * SECOND_NS, account, errand.metric, errand.secret)
     amounts = {code: values.number_of(value, schema_of(code).places) for code, value in errand.used.items()}
-    used = [entries.Used(code, value, errand.properties) for code, value in amounts.items() if value]
+    marked = {**errand.properties, ESTIMATED: "true"}
+    used = [
+        entries.Used(code, value, marked if code in errand.estimated else errand.properties)
+        for code, value in amounts.items()
+        if value
+    ]
     return entries.Settlement(
         to_ns(errand.called_at),
         account,

@@ -250,6 +250,13 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     term: Term = "month"  # that one payment covers; cancellations and downgrades wait for its end
 
 
+class Unit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What a feature's amounts are shown in. With `Unit("USD", 9)`, a rate of 2,500 is $0.0000025, and 5 * 10**9 reads as $5.00."""
+
+    name: str  # a currency's code, such as "USD", or a word, such as "credits"
+    decimals: int = 0  # of the rates. The feature's amounts have these besides those of its metrics
+
+
 class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Something that accounts may use: a quantity that metrics draw on, or plain on/off access if `draws` is empty."""
 
@@ -263,6 +270,7 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     ] = []  # alert when an account has used these percentages of its recurring grants
     alert_below: list[int] = []  # alert when an account's remaining balance falls below these amounts
     caps: list[Cap] = []  # for every account
+    unit: Unit | None = None  # what its amounts are shown in
 
     @property
     def has_marks(self) -> bool:

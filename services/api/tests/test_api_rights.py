@@ -31,7 +31,13 @@ from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.messages import ClusterInfo, ClusterStatus, CorrectionApply, CorrectionEffect
+from tallymark_protocol.messages import (
+    ClusterInfo,
+    ClusterStatus,
+    CorrectionApply,
+    CorrectionEffect,
+    ModelQuoteGet,
+)
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.rules.access import Right
 
@@ -319,6 +325,13 @@ RULES = {
     ),
     "POST /v1/reservations/settle": Rule(
         "i", "am", "", OF_PLAN | {"used": {"gb": 1}}, lambda c: c.settle("acme", "plan", "1", {"gb": 1})
+    ),
+    "POST /v1/model-calls/quote": Rule(
+        "i",
+        "am",
+        "",
+        {"feature": "plan", "model": "m", "most": {}},
+        lambda c: c._quote(ModelQuoteGet("plan", "m", {}), None),
     ),
     "GET /v1/webhooks": Rule("m", "", "", None, lambda c: c.webhooks.list()),
     "POST /v1/webhooks": Rule("m", "", "", {"url": NOWHERE}, lambda c: c.webhooks.create(NOWHERE)),

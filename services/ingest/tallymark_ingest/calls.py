@@ -27,6 +27,7 @@ from tallymark_ingest.file_values import check_decimals, may_change_units
 from tallymark_ingest.gateway import Gateway
 from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
+from tallymark_ingest.known_features import KnownFeatures
 from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin, LoadCall
 from tallymark_ingest.metrics_admin import MetricsAdmin
 from tallymark_ingest.moved_credits import MovedCredits
@@ -102,6 +103,7 @@ from tallymark_protocol.messages import (
     MetricList,
     MetricsResult,
     MetricUpdate,
+    ModelQuoteGet,
     OperationRequest,
     OperationsCheck,
     OperationSubmit,
@@ -273,11 +275,11 @@ class GatewayCalls:
             self._check_loads,
         )
         self.moved_credits = MovedCredits(self._joins, self.runner.connected)
+        self._known = KnownFeatures(self._admin, self._features)
         self._shares = ShareCalls(
             clock,
             config.partition_count,
-            self._admin,
-            self._features,
+            self._known,
             self._ask_leader,
             self.runner.connected,
         )
@@ -315,6 +317,8 @@ class GatewayCalls:
             return await self._single_changes.set_level(call, self._core.metrics_revision)
         if isinstance(call, ShareGet):
             return await self._shares.answer(call, self._grants(connection))
+        if isinstance(call, ModelQuoteGet):
+            return await self._known.quote(call, self._grants(connection))
         if isinstance(call, SharesCheck):
             return await self._shares.check(call)
         if isinstance(call, EventFind | EventVoid):

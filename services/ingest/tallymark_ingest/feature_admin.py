@@ -14,6 +14,7 @@ import msgspec
 from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import (
+    DECIMALS_CHANGED,
     FeatureRecord,
     check_draws,
     check_feature,
@@ -176,7 +177,7 @@ class FeatureAdmin:
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
             if caller is not None and _readable(old.feature, caller) != old.feature:
                 raise InvalidRequestError(
-                    f"the feature {feature.code!r} has rates by a dimension, alerts, caps or a soft limit, which this client's release would drop: update the client",
+                    f"the feature {feature.code!r} has rates by a dimension, alerts, caps, a unit or a soft limit, which this client's release would drop: update the client",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             if old.feature.time_zone != feature.time_zone:
@@ -196,7 +197,7 @@ class FeatureAdmin:
                 and feature.draws
             ):
                 raise InvalidRequestError(
-                    "the metrics' decimals differ from those of the existing grants",
+                    DECIMALS_CHANGED,
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             tracking = (
@@ -308,6 +309,10 @@ class FeatureAdmin:
             await check_nodes(
                 self._coordinator, lambda node: node.knows_prices, "doesn't support rates by a dimension"
             )
+        if feature.unit is not None:
+            await check_nodes(
+                self._coordinator, lambda node: node.knows_terms, "doesn't support units", ALL_ROLES
+            )
         if feature.caps:
             await check_nodes(
                 self._coordinator, lambda node: node.knows_operations, "doesn't support caps", ALL_ROLES
@@ -372,6 +377,7 @@ def _pair(tracking: Sequence[KeyValue]) -> tuple[int, int] | None:
 
 def _readable(feature: Feature, call: FeatureList | FeatureUpdate | FeatureDelete) -> Feature:
     """Return a feature as the caller's release can read it."""
+    feature = feature if call.knows_units else msgspec.structs.replace(feature, unit=None)
     feature = feature if call.knows_caps else msgspec.structs.replace(feature, caps=[])
     feature = feature if call.knows_books else without_books(feature)
     return feature if call.knows_prices else without_prices(feature)

@@ -17,8 +17,7 @@ from tallymark import AsyncClient
 from tallymark.answers.entitlements import entitlement_of
 from tallymark.answers.failures import unknown_metric
 from tallymark.limits.reservations import name_of
-from tallymark_ingest.feature_admin import FeatureAdmin
-from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.known_features import KnownFeatures
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import grants_metric, hold_of
 from tallymark_protocol.errors import (
@@ -34,7 +33,6 @@ from tallymark_protocol.messages import (
     CapList,
     CapsResult,
     EntitlementResult,
-    FeatureList,
     Share,
     ShareGet,
     SharesCheck,
@@ -46,6 +44,7 @@ from tallymark_protocol.messages import (
     SubscriptionList,
     SubscriptionsResult,
 )
+from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.access import Grants, covers_feature
@@ -57,7 +56,6 @@ from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock, TestClock
 
-_KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed
 _CHECK_S: Final = (
     0.4  # for which a check waits for a leader, so that a silent one delays no other share's end
 )
@@ -78,20 +76,15 @@ class ShareCalls:
         self,
         clock: Clock,
         partition_count: int,
-        metrics: MetricsAdmin,
-        features: FeatureAdmin,
+        known: KnownFeatures,
         ask_leader: Callable[[int, Call, type[Any]], Awaitable[Any]],
         connected: Callable[[], Awaitable[AsyncClient]],
     ) -> None:
         self._clock = clock
         self._partition_count = partition_count
-        self._metrics = metrics
-        self._features = features
+        self._known = known
         self._ask_leader = ask_leader
         self._connected = connected
-        self._drawings: dict[str, _Drawing] = {}  # by metric
-        self._known_until = 0.0  # on the loop's clock
-        self._known_revision = 0  # of this gateway's last change of a feature, when `_drawings` was read
 
     async def answer(self, call: ShareGet, grants: Grants) -> Share:
         """Reserve a share, or say that the server decides each take.
@@ -202,26 +195,13 @@ class ShareCalls:
         return found, caps, plans
 
     async def _drawing(self, code: str) -> _Drawing:
-        now, revision = asyncio.get_running_loop().time(), self._features.revision
-        if now >= self._known_until or revision != self._known_revision or code not in self._drawings:
-            listed = await self._features.answer(
-                FeatureList(knows_prices=True, knows_books=True, knows_caps=True)
-            )
-            draws = {
-                draw.metric: (feature.code, highest_rate(draw))
-                for feature in listed.features
-                for draw in feature.draws
-            }
-            self._drawings = {
-                one.schema.code: _Drawing(
-                    *draws.get(one.schema.code, ("", 1)), not one.schema.aggregation.has_values
-                )
-                for one in await self._metrics.list()
-            }
-            self._known_until, self._known_revision = now + _KNOWN_S, revision
-        if code not in self._drawings:
+        known = self._known
+        if not known.is_fresh or code not in known.metrics:
+            await known.read()
+        if code not in known.metrics:
             raise unknown_metric(code)
-        return self._drawings[code]
+        feature, draw = known.draws.get(code, ("", Draw(code)))
+        return _Drawing(feature, highest_rate(draw), not known.metrics[code].aggregation.has_values)
 
 
 async def _earlier(

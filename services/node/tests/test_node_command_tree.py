@@ -59,6 +59,7 @@ def test_help_names_the_short_spellings():
         "init",
         "apply",
         "pull",
+        "rates",
         "caps",
         "subscribe",
         "loads",

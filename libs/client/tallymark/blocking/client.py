@@ -84,6 +84,7 @@ class Client(BlockingCalls):
             _how_to_connect=_HOW_TO_CONNECT,
         )
         self._async._at_exit = self._disconnect_at_exit
+        self._async._waiter = self
         self._lock = hosts.new_lock()  # guards the fields below
         self._thread: LoopThread | None = None  # None before connect, after close, and after a fork
         self._closed = False
@@ -395,6 +396,26 @@ class Client(BlockingCalls):
         finally:
             if not reservation._is_settled:  # by the end of the client or of the process
                 self._queue(lambda: reservation._end(kind))
+
+    if TYPE_CHECKING:  # a derived method loses its type variable
+
+        def meter(
+            self,
+            provider: T,
+            feature: str,
+            *,
+            require_account: bool = ...,
+            unmeasured_tokens: int = ...,
+            output_tokens: int = ...,
+            seconds: float = ...,
+            timeout: float = ...,
+        ) -> T:
+            """See `AsyncClient.meter`."""
+    else:
+
+        @like(AsyncClient.meter)
+        def meter(self, *args: Any, **options: Any) -> T:
+            return self._begin(AsyncClient.meter, *args, **options)
 
     latest_events = blocking(AsyncClient.latest_events)
     latest_alerts = blocking(AsyncClient.latest_alerts)

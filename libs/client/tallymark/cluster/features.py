@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any, Final
+
 from tallymark.answers.failures import unknown_feature
 from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.calls import AsyncCalls
@@ -17,6 +19,11 @@ from tallymark_protocol.messages import (
     Found,
 )
 from tallymark_protocol.model import Feature
+
+# What this release can read of a feature.
+_KNOWS: Final[dict[str, Any]] = dict.fromkeys(
+    ("knows_prices", "knows_books", "knows_caps", "knows_units"), True
+)
 
 
 class AsyncFeatures:
@@ -49,7 +56,7 @@ class AsyncFeatures:
     async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
         """Replace a feature's definition, and return the stored feature.
 
-        The metrics that draw on it, their rates, the default allowance, the caps, the alert thresholds and the description can change.
+        The metrics that draw on it, their rates, the default allowance, the caps, the alert thresholds, the unit's name and the description can change.
         An update that arrives after its caller timed out never overwrites a newer update.
 
         Raises:
@@ -62,7 +69,7 @@ class AsyncFeatures:
             found = await _found(ask, feature.code)
             return _single(
                 await ask(
-                    FeatureUpdate(feature, found, knows_prices=True, knows_books=True, knows_caps=True),
+                    FeatureUpdate(feature, found, **_KNOWS),
                     FeaturesResult,
                 )
             )
@@ -82,9 +89,7 @@ class AsyncFeatures:
 
     async def list(self, *, timeout: float | None = None) -> list[Feature]:
         """Return all features, sorted by code."""
-        found: FeaturesResult = await self._call(
-            FeatureList(knows_prices=True, knows_books=True, knows_caps=True), FeaturesResult, timeout
-        )
+        found: FeaturesResult = await self._call(FeatureList(**_KNOWS), FeaturesResult, timeout)
         return sorted(found.features, key=lambda feature: feature.code)
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
@@ -97,9 +102,7 @@ class AsyncFeatures:
         async def attempt(ask: Ask) -> None:
             await delete(
                 ask,
-                FeatureDelete(
-                    code, await _found(ask, code), knows_prices=True, knows_books=True, knows_caps=True
-                ),
+                FeatureDelete(code, await _found(ask, code), **_KNOWS),
                 FeaturesResult,
             )
 
@@ -108,9 +111,7 @@ class AsyncFeatures:
 
 async def _found(ask: Ask, code: str) -> Found | None:
     """Return which version a feature has; None where the server's release doesn't say so."""
-    result: FeaturesResult = await ask(
-        FeatureList(knows_prices=True, knows_books=True, knows_caps=True), FeaturesResult
-    )
+    result: FeaturesResult = await ask(FeatureList(**_KNOWS), FeaturesResult)
     if result.features and not result.found:
         return None
     return result.found.get(code, Found())

@@ -48,7 +48,7 @@ from tallymark.tracking.tracker import Tracker
 from tallymark_framing.shields import shield
 from tallymark_protocol.definitions.features import end_event, reserve_event, settlement_event
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, TallymarkError
-from tallymark_protocol.messages import TakeWithdraw, Withdrawn
+from tallymark_protocol.messages import ModelQuote, ModelQuoteGet, TakeWithdraw, Withdrawn
 from tallymark_protocol.model import EventId
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 
@@ -102,13 +102,14 @@ class AsyncReservationCalls(AsyncTakeCalls):
         """
         name = self._new_name() if id is None else id
 
-        async def hold() -> Taken:
+        async def hold(own_timeout: float | None) -> Taken:
             self._ready()
             if not self._is_node:
                 self._start_tracker()  # which settles the block if the loop or the process ends first
             sent: list[Flight] = []
             try:
-                return await self._hold(account, feature, amount, name, seconds, properties, timeout, sent)
+                wait = timeout if own_timeout is None else own_timeout
+                return await self._hold(account, feature, amount, name, seconds, properties, wait, sent)
             except BaseException as error:
                 # After an error, a caller with its own id may ask again.
                 is_given_up = isinstance(error, asyncio.CancelledError) or (
@@ -196,10 +197,19 @@ class AsyncReservationCalls(AsyncTakeCalls):
             AlreadyExistsError: the reservation was already settled with different usage. This usage isn't stored.
             UnavailableError, OutcomeUnknownError: the settlement isn't stored yet. The client keeps trying, and calling again is safe.
         """
+        await self._settle_usage(account, feature, id, usage_of(used, properties), timestamp, timeout)
+
+    async def _settle_usage(
+        self,
+        account: Account,
+        feature: str,
+        reservation: EventId,
+        used: Usage,
+        timestamp: dt.datetime | int | None,
+        timeout: float | None,
+    ) -> None:
         self._ready()
-        await self._queue(
-            self._settlement_of(account, feature, id, usage_of(used, properties), timestamp), timeout
-        )
+        await self._queue(self._settlement_of(account, feature, reservation, used, timestamp), timeout)
 
     async def release(
         self,
@@ -217,6 +227,11 @@ class AsyncReservationCalls(AsyncTakeCalls):
         """
         self._ready()
         await self._queue(self._release_of(account, feature, id), timeout)
+
+    async def _quote(self, asked: ModelQuoteGet, timeout: float | None) -> ModelQuote:
+        """Return what a call of a language model can cost."""
+        found: ModelQuote = await self._call_new(asked, ModelQuote, timeout)
+        return found
 
     # ------------------------------------------------------------ on any thread
 

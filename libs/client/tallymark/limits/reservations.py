@@ -7,7 +7,7 @@ import datetime as dt
 import hashlib
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping
 from contextvars import Context
 from types import TracebackType
 from typing import Any, Final, Self
@@ -28,6 +28,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.limits import REQUEST_EVENTS_MAX, VALUE_MAX
 from tallymark_protocol.model import Event, EventId, MetricSchema
+from tallymark_protocol.rules.model_calls import ESTIMATED
 from tallymark_protocol.values.identifiers import encode_event_id
 
 SECONDS: Final = 600.0  # for which a reservation lasts
@@ -57,7 +58,7 @@ class AsyncReservation:
     def __init__(
         self,
         reservation: EventId,
-        hold: Callable[[], Awaitable[Taken]],
+        hold: Callable[[float | None], Awaitable[Taken]],
         settle: Callable[[EventId | None, Usage, bool], Coroutine[Any, Any, None]],
         blocks: dict[AsyncReservation, None],
         monotonic_ns: Callable[[], int],
@@ -76,6 +77,7 @@ class AsyncReservation:
         self._monotonic_ns = monotonic_ns
         self._stop_following: Callable[[], None] | None = None
         self._used: Counter[str | tuple[str, Properties]] = Counter()
+        self._final_usage: Callable[[], Usage] = dict  # is asked at the end, for usage besides that of `use`
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
         """Report usage, which is stored when the block exits. Several reports add up.
@@ -103,9 +105,9 @@ class AsyncReservation:
         self._follow_caller()
         return self
 
-    async def _enter(self) -> Self:
-        """Reserve. A blocking client ends the returned block if its caller was interrupted meanwhile."""
-        answer = await self._hold()
+    async def _enter(self, timeout: float | None = None) -> Self:
+        """Reserve, within a timeout that doesn't hold for the settlement. A blocking client ends the returned block if its caller was interrupted meanwhile."""
+        answer = await self._hold(timeout)
         self.left, self.expires_at = answer.left, answer.resets_at
         self._blocks[self] = None
         return self
@@ -144,6 +146,7 @@ class AsyncReservation:
             if self._is_settled:
                 return None
             self._is_settled = True
+        self._used.update(self._final_usage())
         self._blocks.pop(self, None)
         if self._stop_following is not None:
             self._stop_following()
@@ -190,6 +193,16 @@ def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> U
             f"properties must map keys to short strings, not {properties!r:.80}"
         ) from None
     return {(metric, items) if items else metric: value for metric, value in amounts.items()}
+
+
+def with_estimates(
+    used: Mapping[str, int], estimated: Container[str], properties: Mapping[str, str]
+) -> Usage:
+    """Return usage in which the events of some metrics say that they are estimates. Raises InvalidRequestError."""
+    counted = {metric: value for metric, value in used.items() if metric not in estimated}
+    others = {metric: value for metric, value in used.items() if metric in estimated}
+    marked = usage_of(others, {**properties, ESTIMATED: "true"}) if others else {}
+    return {**usage_of(counted, properties), **marked}
 
 
 def amounts_of(used: Usage) -> list[tuple[str, Properties, int]]:

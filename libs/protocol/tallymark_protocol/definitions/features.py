@@ -13,7 +13,7 @@ this tracking enables it for a feature when the feature is created or updated.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, cast, get_args
 
 import msgspec
@@ -34,6 +34,7 @@ from tallymark_protocol.model import (
     Limit,
     MetricSchema,
     PeriodType,
+    Unit,
 )
 from tallymark_protocol.periods.instants import SECOND_NS, Instant, instant_of_argument, rfc3339, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
@@ -43,6 +44,7 @@ BELOW_CODE: Final = (
     "below"  # the `threshold_code` of an alert about what is left; that of a mark in percent is such as "80%"
 )
 UNLIMITED: Final = -1  # an amount
+DECIMALS_CHANGED: Final = "the decimals of the metrics and the unit differ from those of the existing grants: create another feature"
 
 EVERY: Final = get_args(Every)
 EVERY_DEFAULT: Final = 4  # of a default allowance; of a grant the place in EVERY plus one, or 0
@@ -217,12 +219,27 @@ def check_feature(feature: Feature) -> None:
     _check_marks("alert_below", feature.alert_below, limits.VALUE_MAX)
     if feature.needs_books and not feature.draws:
         raise _invalid("no metric draws on the feature, so it has no alerts, no caps and no soft limit")
+    if feature.unit is not None:
+        _check_unit(feature.unit, has_draws=bool(feature.draws))
     try:
         size = len(feature.description.encode())
     except UnicodeEncodeError:
         raise _invalid("the description has a lone surrogate, which UTF-8 can't encode") from None
     if size > limits.DESCRIPTION_BYTES_MAX:
         raise _invalid(f"the description has {size} bytes, more than {limits.DESCRIPTION_BYTES_MAX}")
+
+
+def _check_unit(unit: Unit, *, has_draws: bool) -> None:
+    if not has_draws:
+        raise _invalid("no metric draws on the feature, so it has no unit")
+    if (
+        not unit.name.strip()
+        or not unit.name.isprintable()
+        or len(unit.name) > limits.UNIT_NAME_CHARACTERS_MAX
+    ):
+        raise _invalid(f"the name of a unit has 1 to {limits.UNIT_NAME_CHARACTERS_MAX} printable characters")
+    if not 0 <= unit.decimals <= limits.DECIMALS_MAX:
+        raise _invalid(f"the decimals of a unit must be 0 to {limits.DECIMALS_MAX}")
 
 
 def _check_marks(name: str, marks: list[int], most: int) -> None:
@@ -305,7 +322,16 @@ def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
         raise _invalid(
             f"the metrics of {feature.code!r} have different decimals, so their values don't add up"
         )
-    return decimals.pop() if decimals else None
+    found = amount_decimals(metrics, feature.unit)
+    if (found or 0) > limits.DECIMALS_MAX:
+        raise _invalid(f"the unit and the metrics together have more than {limits.DECIMALS_MAX} decimals")
+    return found
+
+
+def amount_decimals(metrics: Iterable[MetricSchema], unit: Unit | None) -> int | None:
+    """Return the decimals of a feature's amounts: those of the metrics that draw on it, and those of its unit."""
+    of_metrics = next((one.places for one in metrics if one.aggregation.has_values), None)
+    return (of_metrics or 0) + unit.decimals if unit is not None and unit.decimals else of_metrics
 
 
 def check_amount(amount: int | None) -> None:

@@ -88,6 +88,7 @@ Call = (
     | features.ShareGet
     | features.SharesCheck
     | features.StoreShares
+    | features.ModelQuoteGet
     | plans.PlanCall
     | plans.SubscriptionCall
     | plans.StoreSubscriptions

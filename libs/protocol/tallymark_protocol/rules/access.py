@@ -86,6 +86,7 @@ from tallymark_protocol.messages import (
     MetricUpdate,
     MigrateRequest,
     MigrationStep,
+    ModelQuoteGet,
     OperationRequest,
     OperationsCheck,
     OperationSubmit,
@@ -218,6 +219,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     BillingGet: frozenset({Right.READ, Right.CREDIT}),
     BillingSet: frozenset({Right.CREDIT}),
     BillingMonths: frozenset({Right.READ}),
+    ModelQuoteGet: frozenset({Right.INGEST}),
     ShareGet: frozenset({Right.INGEST}),
     SharesCheck: frozenset({Right.INGEST}),
     IngestCheck: frozenset({Right.INGEST}),
@@ -685,7 +687,7 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             check_metrics(grants, feature_metrics(call.feature))
         case FeatureDelete():
             check_metrics(grants, [grants_metric(call.code)])
-        case Entitlement() | FeatureMonths() | FeatureMonthsList():
+        case Entitlement() | FeatureMonths() | FeatureMonthsList() | ModelQuoteGet():
             check_metrics(grants, [grants_metric(call.feature)])
         case CapList() | CapSet() if call.feature or isinstance(call, CapSet):
             check_metrics(grants, [grants_metric(call.feature)])

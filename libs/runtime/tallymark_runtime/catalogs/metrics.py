@@ -11,7 +11,7 @@ import msgspec
 
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.model import EventSource
+from tallymark_protocol.model import EventSource, Feature
 from tallymark_runtime.cluster.catalog import Catalog, readable
 from tallymark_runtime.cluster.records import (
     EPOCH_BASE,
@@ -197,6 +197,7 @@ class FeatureCatalog(Catalog):
         self._on_change = on_change
         self._has_changed = False
         self._records: dict[bytes, FeatureRecord] = {}
+        self._by_metric: dict[str, Feature] = {}
 
     def on_put(self, item: KeyValue) -> None:
         """Take a feature that was created or changed."""
@@ -212,7 +213,17 @@ class FeatureCatalog(Catalog):
         super()._advance(revision)
         if self._has_changed:
             self._has_changed = False
+            features = [record.feature for record in self._records.values()]
+            self._by_metric = {draw.metric: feature for feature in features for draw in feature.draws}
             self._on_change()
+
+    def drawn_on_by(self, metric: str) -> Feature | None:
+        """Return the feature on which a metric draws, as far as the catalog knows."""
+        return self._by_metric.get(metric)
+
+    def get(self, code: str) -> FeatureRecord | None:
+        """Return the feature with this code, as far as the catalog knows."""
+        return self._records.get(feature_key(code))
 
     def all(self) -> list[FeatureRecord]:
         """Return all features, by code."""

@@ -1,4 +1,4 @@
-"""Caches the coordinator's metric definitions, which are needed to convert values from and to units."""
+"""Caches the coordinator's metrics and features, which are needed to convert values from and to units."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Container
 
 import msgspec
 
-from tallymark import MetricSchema
-from tallymark_runtime.catalogs.metrics import MetricCatalog, SourceCatalog, UnitsCatalog
+from tallymark import Feature, MetricSchema
+from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog, UnitsCatalog
 from tallymark_runtime.coordinator import Coordinator
 
 
@@ -18,18 +18,21 @@ class MetricCache:
         self._metrics = MetricCatalog(coordinator)
         self._units = UnitsCatalog(coordinator)
         self._sources = SourceCatalog(coordinator)
+        self._features = FeatureCatalog(coordinator)
 
     async def start(self) -> None:
         """Begin to follow."""
         await self._metrics.start()
         await self._units.start()
         await self._sources.start()
+        await self._features.start()
 
     async def close(self) -> None:
         """Stop following."""
         await self._metrics.close()
         await self._units.close()
         await self._sources.close()
+        await self._features.close()
 
     def has(self, code: str) -> bool:
         """Return whether there is a metric, as far as this process knows."""
@@ -47,6 +50,17 @@ class MetricCache:
         if record is None:
             record = await self._metrics.fetch(code)
         return None if record is None else (await self._units.read(record)).schema
+
+    async def feature_of(self, metric: str) -> Feature | None:
+        """Return the feature on which a metric draws; None where there is none, also after the coordinator was asked. Raises as `lookup`."""
+        if self._features.drawn_on_by(metric) is None:
+            await self._features.catch_up()
+        return self._features.drawn_on_by(metric)
+
+    def unit_name(self, feature: str) -> str | None:
+        """Return the name of a feature's unit, as far as this process knows."""
+        record = self._features.get(feature)
+        return None if record is None or record.feature.unit is None else record.feature.unit.name
 
     async def counting(self, kind: str, *, is_caught_up: bool = False) -> list[MetricSchema]:
         """Return the metrics that count events of a type. Without any the coordinator is asked, unless the caller has just caught up.

@@ -91,7 +91,10 @@ async def list_bills(context: ApiContext, call: Call) -> Answer:
     )
     page = await bill_page(client, asked, limits.CALL_SECONDS)
     document = BillDocuments([], {name_of(one): one.reason for one in page.unanswered}, page.cursor or None)
-    bills = (bill_document(bill, is_for_customer=call.grants.is_customer) for bill in bills_of(page))
+    bills = (
+        bill_document(bill, context.metrics.unit_name, is_for_customer=call.grants.is_customer)
+        for bill in bills_of(page)
+    )
     return Answer(200, await with_rows(document, "bills", bills))
 
 

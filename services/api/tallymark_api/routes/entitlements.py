@@ -15,6 +15,7 @@ from tallymark_api.routes.grants import grants_of_call
 from tallymark_api.routes.subscriptions import AccountParams
 from tallymark_api.routes.usage import asked_accounts, named_account
 from tallymark_documents import values
+from tallymark_documents.amounts import UnitName
 from tallymark_protocol.model import Limit
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.access import Right, covers_feature
@@ -39,6 +40,7 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     rolled_over: Annotated[
         str, Meta(description="The amount that earlier months have carried into this month.")
     ]
+    unit: UnitName
 
 
 class EntitlementDocuments(msgspec.Struct, frozen=True):
@@ -59,9 +61,8 @@ async def get_entitlement(context: ApiContext, call: Call) -> Answer:
     params: OwnEntitlementParams = call.params
     account, decimals = named_account(call), await decimals_of(context, params.feature)
     found = await context.client.entitlement(account, params.feature, timeout=limits.CALL_SECONDS)
-    return Answer(
-        200, entitlement_document(params.account or _own_name(call), params.feature, found, decimals)
-    )
+    name = params.account or _own_name(call)
+    return Answer(200, entitlement_document(context, name, params.feature, found, decimals))
 
 
 async def list_entitlements(context: ApiContext, call: Call) -> Answer:
@@ -74,13 +75,16 @@ async def list_entitlements(context: ApiContext, call: Call) -> Answer:
     return Answer(
         200,
         EntitlementDocuments(
-            {code: entitlement_document(name, code, found[code], one) for code, one in decimals.items()}
+            {
+                code: entitlement_document(context, name, code, found[code], one)
+                for code, one in decimals.items()
+            }
         ),
     )
 
 
 def entitlement_document(
-    account: str, feature: str, found: Entitlement, decimals: int | None
+    context: ApiContext, account: str, feature: str, found: Entitlement, decimals: int | None
 ) -> EntitlementDocument:
     """Return an entitlement as documents have it."""
     return EntitlementDocument(
@@ -96,6 +100,7 @@ def entitlement_document(
         limit=found.limit,
         max_overage=values.shown_amount(found.max_overage, decimals),
         rolled_over=values.shown(found.rolled_over, decimals),
+        unit=context.metrics.unit_name(feature),
     )
 
 

@@ -7,16 +7,16 @@ from itertools import islice
 
 import msgspec
 
-from tallymark import AlreadyExistsError, Feature, InvalidRequestError
+from tallymark import AlreadyExistsError, Feature, InvalidRequestError, MetricSchema
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
-from tallymark_documents.features import FeatureDocument, feature_document, feature_of
+from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
 from tallymark_documents.plans import (
     Decimals,
 )
-from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.definitions.features import amount_decimals, grants_metric
 from tallymark_protocol.errors import NotFoundError
-from tallymark_protocol.limits import FEATURES_MAX
+from tallymark_protocol.limits import FEATURE_DRAWS_MAX, FEATURES_MAX
 from tallymark_protocol.rules.access import Right, covers_feature
 
 
@@ -81,20 +81,17 @@ async def delete_feature(context: ApiContext, call: Call) -> Answer:
 
 
 async def _feature_of(context: ApiContext, document: FeatureDocument) -> Feature:
-    return feature_of(document, await _decimals_of_draws(context, document))
+    return feature_of(document, amount_decimals(await _drawing(context, document), unit_of(document)))
 
 
 async def _document_of(context: ApiContext, feature: Feature) -> FeatureDocument:
-    return feature_document(feature, await _decimals_of_draws(context, feature))
+    return feature_document(feature, amount_decimals(await _drawing(context, feature), feature.unit))
 
 
-async def _decimals_of_draws(context: ApiContext, feature: FeatureDocument | Feature) -> int | None:
-    """Return the decimals of a feature's amounts, which are those of its SUM metrics."""
-    for draw in feature.draws:
-        schema = await context.metrics.lookup(draw.metric)
-        if schema is not None and schema.aggregation.has_values:
-            return schema.places
-    return None
+async def _drawing(context: ApiContext, feature: FeatureDocument | Feature) -> list[MetricSchema]:
+    """Return the metrics that draw on a feature."""
+    draws = feature.draws[:FEATURE_DRAWS_MAX]
+    return [schema for draw in draws if (schema := await context.metrics.lookup(draw.metric))]
 
 
 # ---------------------------------------------------------------- grants

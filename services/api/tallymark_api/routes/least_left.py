@@ -62,7 +62,7 @@ async def least_left(context: ApiContext, call: Call) -> Answer:
             )
         )
     least = heapq.nsmallest(params.limit, zip(names, found, strict=True), lambda pair: _order(pair[1]))
-    rows = [entitlement_document(name, params.feature, one, decimals) for name, one in least]
+    rows = [entitlement_document(context, name, params.feature, one, decimals) for name, one in least]
     return Answer(200, LeastLeft(rows, len(found), sum(not one.allowed for one in found)))
 
 

@@ -10,7 +10,7 @@ from msgspec import Meta
 from tallymark.limits.shares import InUse
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
-from tallymark_api.routes.takes import account_of, stored_value
+from tallymark_api.routes.takes import account_of, rate_decimals, stored_value
 from tallymark_documents import values
 from tallymark_documents.usage import Account
 from tallymark_protocol.limits import SHARES_CHECKED_MAX, VALUE_MAX
@@ -51,6 +51,7 @@ class ShareAnswer(msgspec.Struct, frozen=True, kw_only=True):
     now: Annotated[str, Meta(description="The server's time, by which the client times the share's events.")]
     count_only: Annotated[bool, Meta(description="Whether each event takes 1, whatever its value.")]
     rate: Annotated[int, Meta(description="The amount of the feature reserved for each unit of `granted`.")]
+    rate_decimals: Annotated[int, Meta(description="The decimals of `rate`: those of the feature's unit.")]
 
 
 class ShareInUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -94,18 +95,20 @@ async def share(context: ApiContext, call: Call) -> Answer:
         covered=None if covered is None else sorted(covered),
         timeout=limits.CALL_SECONDS,
     )
+    more = await rate_decimals(context, asked.metric) if found.feature else 0
     return Answer(
         200,
         ShareAnswer(
             granted=values.shown(found.granted, decimals) if found.granted else "0",
             feature=found.feature or None,
-            left=values.shown_amount(found.left, decimals),
-            over=values.shown(found.over, decimals),
+            left=values.shown_amount(found.left, (decimals or 0) + more),
+            over=values.shown(found.over, (decimals or 0) + more),
             resets_at=None if found.resets_ns is None else rfc3339(found.resets_ns),
             usable_seconds=found.usable_ns / SECOND_NS,
             now=rfc3339(found.now_ns),
             count_only=found.count_only,
             rate=found.rate,
+            rate_decimals=more,
         ),
     )
 

@@ -7,7 +7,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, LimitReachedError
+from tallymark import InvalidRequestError, LimitReachedError, Reason
+from tallymark.limits.reservations import with_estimates
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import keyed_digest
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
@@ -94,6 +95,9 @@ class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     properties: Annotated[
         dict[str, str], Meta(description="The properties of the events that record the usage.")
     ] = {}
+    estimated: Annotated[
+        list[str], Meta(description="The metrics whose events get the property `tallymark.estimated`.")
+    ] = []
     time: Annotated[str | None, Meta(description="When the usage happened: RFC 3339. Default: now.")] = None
 
 
@@ -130,6 +134,8 @@ async def take(context: ApiContext, call: Call) -> Answer:
         properties=wanted.properties,
         timeout=limits.CALL_SECONDS,
     )
+    if found.reason is not Reason.NO_FEATURE:
+        decimals = (decimals or 0) + await rate_decimals(context, wanted.metric)
     return Answer(
         200,
         TakeAnswer(
@@ -201,14 +207,12 @@ async def settle(context: ApiContext, call: Call) -> Answer:
         return Answer(204)
     used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
     time = None if context.has_test_clock and values.is_own_time(wanted.time) else wanted.time
-    await context.client.settle(
-        account,
-        wanted.feature,
-        wanted.id,
-        used,
-        properties=wanted.properties,
-        timestamp=None if time is None else to_ns(time),
-        timeout=limits.CALL_SECONDS,
+    if strange := sorted(set(wanted.estimated) - used.keys()):
+        raise InvalidRequestError(f"estimated names {strange[0]!r:.80}, which used lacks")
+    usage = with_estimates(used, wanted.estimated, wanted.properties)
+    time_ns = None if time is None else to_ns(time)
+    await context.client._settle_usage(
+        account, wanted.feature, wanted.id, usage, time_ns, limits.CALL_SECONDS
     )
     return Answer(204)
 
@@ -227,6 +231,12 @@ async def stored_value(context: ApiContext, metric: str, given: Any) -> tuple[in
     if schema is None:
         raise NotFoundError(f"no metric has the code {metric!r:.80}")
     return _number(given, schema.places), schema.places
+
+
+async def rate_decimals(context: ApiContext, metric: str) -> int:
+    """Return how many more decimals than a metric's values the amounts of its feature have."""
+    feature = await context.metrics.feature_of(metric)
+    return 0 if feature is None or feature.unit is None else feature.unit.decimals
 
 
 def _number(given: Any, decimals: int | None) -> int:

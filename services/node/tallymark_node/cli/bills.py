@@ -116,7 +116,7 @@ def _json(found: Bill) -> object:
 
     from tallymark_documents.bills import bill_document
 
-    return msgspec.to_builtins(bill_document(found))
+    return msgspec.to_builtins(bill_document(found, lambda _: None))
 
 
 def _span(period: Period, zone: ZoneTable | None = None) -> str:

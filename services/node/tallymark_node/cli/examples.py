@@ -8,6 +8,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "demo": ["", "--git ."],
     "definitions init": ["", "ai", "--schema"],
     "definitions apply": ["", "--check", "billing/tallymark.toml --yes"],
+    "definitions rates": ["gpt-5.4 claude-sonnet-4-6 --markup 20 --budget 5"],
     "definitions pull": ["", "-"],
     "metrics create": [
         "api_calls --period calendar",

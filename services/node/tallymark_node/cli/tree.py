@@ -20,7 +20,7 @@ from tallymark_node.cli.caps import caps
 from tallymark_node.cli.cluster import cluster
 from tallymark_node.cli.compare import compare
 from tallymark_node.cli.corrections import corrections, explain, voided
-from tallymark_node.cli.definitions.commands import apply, definitions, init, pull
+from tallymark_node.cli.definitions.commands import apply, definitions, init, pull, rates
 from tallymark_node.cli.entitlements import entitlement
 from tallymark_node.cli.events import events
 from tallymark_node.cli.examples import EXAMPLES
@@ -101,6 +101,7 @@ SHORT: Final[dict[click.Command, str]] = {
     init: "definitions init",
     apply: "definitions apply",
     pull: "definitions pull",
+    rates: "definitions rates",
     caps: "features caps",
     subscribe: "subscriptions create",
     loads: "corrections loads",

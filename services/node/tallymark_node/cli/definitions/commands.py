@@ -1,8 +1,9 @@
-"""`tallymark init`, `apply` and `pull`: keep metrics, features, plans, senders and webhooks in a file."""
+"""`tallymark init`, `apply`, `pull` and `rates`: keep metrics, features, plans, senders and webhooks in a file."""
 
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient
     from tallymark_node.cli.definitions.changes import Change
     from tallymark_node.cli.definitions.file import DefinitionsFile
+    from tallymark_node.cli.definitions.model_prices import ModelRates
 
 TEMPLATES: Final = ("api", "ai", "seats")
 _DEFAULT_FILE: Final = "tallymark.toml"
@@ -60,8 +62,7 @@ async def init(options: Options, template: str | None, path: Path, schema: bool)
         resources.files("tallymark_node.cli.definitions") / "templates" / f"{template or 'api'}.toml"
     ).read_text("utf-8")
     _write_new(path, SCHEMA_COMMENT + text, "edit it, or choose another name with --file")
-    advice = f"; next: `tallymark dev --apply {path}`, or `tallymark apply` if a server is running"
-    _report_written(options, [path, *_write_schema(path)], advice)
+    _report_written(options, [path, *_write_schema(path)], _next_step(path))
 
 
 @definitions.command(short_help="Write the server's definitions to tallymark.toml.")
@@ -132,6 +133,95 @@ async def apply(options: Options, path: Path, check: bool, yes: bool) -> int:
     else:
         output.line(_outcome(file, steps))
     return STATUS_REFUSED if steps and check else 0
+
+
+@definitions.command(short_help="Write the prices of language models into tallymark.toml.")
+@click.argument("models", metavar="[NAME=]MODEL...", nargs=-1, required=True)
+@click.option("--feature", default="ai", show_default=True, help="Feature that counts the dollars.")
+@click.option("--markup", default="0", metavar="PERCENT", help="Add this much to the providers' prices.")
+@click.option(
+    "--budget", metavar="DOLLARS", help="Set the feature's default allowance: monthly, with a hard limit."
+)
+@click.option(
+    "--provider",
+    help="Provider whose prices hold, such as azure or openrouter. Default: by the model's name.",
+)
+@click.option("--latest", is_flag=True, help="Download the current table, in place of the installed one.")
+@click.option("--table", "url", metavar="URL", help="Download the table from this URL.")
+@click.option("--file", "path", type=_FILE, default=_DEFAULT_FILE, show_default=True, help="File to write.")
+@client_command
+async def rates(
+    options: Options,
+    models: tuple[str, ...],
+    feature: str,
+    markup: str,
+    budget: str | None,
+    provider: str | None,
+    latest: bool,
+    url: str | None,
+    path: Path,
+) -> None:
+    """Write the prices of some models into the definitions file, as the rates of a feature in dollars. Short: `tallymark rates`.
+
+    The prices are those of the table genai-prices. Name each model as your requests do; NAME=MODEL gives NAME, such as a
+    deployment, the prices of MODEL. The file's other models, lines and comments stay.
+    """
+    import datetime as dt
+    from decimal import Decimal
+
+    from genai_prices.update_prices import DEFAULT_UPDATE_URL
+
+    from tallymark_node import output
+    from tallymark_node.cli.definitions.model_prices import price_table, rates_of
+    from tallymark_node.cli.definitions.model_rates import price_text
+    from tallymark_protocol.rules.model_calls import CACHE_READ, CACHE_WRITE, INPUT, OUTPUT
+    from tallymark_runtime.system.clock import RealClock
+
+    percent = Decimal(_plain_number("--markup", markup.removesuffix("%"), sign="-?"))
+    if percent <= -100:
+        raise click.UsageError("--markup must be above -100")
+    dollars = None if budget is None else _plain_number("--budget", budget.removeprefix("$"))
+    table, source = price_table(url or (DEFAULT_UPDATE_URL if latest else None))
+    now = dt.datetime.fromtimestamp(RealClock().now_ns() // 10**9, dt.UTC)
+    found = [rates_of(table, model, provider, percent, now) for model in models]
+    written = _write_rates(path, feature, found, dollars)
+    if options.as_json:
+        output.document(
+            {"written": [*map(str, written)], "table": source, "models": [one._asdict() for one in found]}
+        )
+        return
+    kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE)
+    output.line(
+        f"per million tokens, from {source}" + (f", with a markup of {percent}%:" if percent else ":")
+    )
+    output.table(
+        ("model", "listed as", "input", "output", "cache read", "cache write"),
+        [(one.name, one.source, *(price_text(one.rates[kind][one.name]) for kind in kinds)) for one in found],
+        numbers={2, 3, 4, 5},
+    )
+    for one in found:
+        for note in one.notes:
+            output.line(output.printable(f"{one.name}: {note}"))
+    _report_written(options, written, _next_step(path))
+
+
+def _write_rates(path: Path, feature: str, models: Sequence[ModelRates], budget: str | None) -> list[Path]:
+    from tallymark_node.cli.definitions.file import SCHEMA_COMMENT
+    from tallymark_node.cli.definitions.model_rates import with_rates
+
+    before = read_file(path).text if path.exists() else SCHEMA_COMMENT
+    path.write_text(with_rates(str(path), before, feature, models, budget), "utf-8", newline="")
+    return [path, *_write_schema(path)]
+
+
+def _plain_number(option: str, text: str, sign: str = "") -> str:
+    if not re.fullmatch(rf"{sign}[0-9]{{1,10}}(\.[0-9]{{1,9}})?", text):
+        raise click.UsageError(f"{option} takes a number such as 20 or 2.5, not {text!r:.40}")
+    return text
+
+
+def _next_step(path: Path) -> str:
+    return f"; next: `tallymark dev --apply {path}`, or `tallymark apply` if a server is running"
 
 
 async def apply_at_start(client: AsyncClient, file: DefinitionsFile, report: Callable[[str], object]) -> None:

@@ -12,7 +12,7 @@ import msgspec
 import yarl
 
 from tallymark import EventSource, InvalidRequestError, MetricSchema, NotFoundError
-from tallymark_documents.features import FeatureDocument, feature_document, feature_of
+from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
 from tallymark_documents.metrics import document_of, schema_of
 from tallymark_documents.plans import plan_document, plan_of
 from tallymark_node.cli.definitions import spelling, toml_text
@@ -27,7 +27,12 @@ from tallymark_node.cli.definitions.entries import (
 )
 from tallymark_node.cli.parse import closest
 from tallymark_node.toml_parsing import parse_toml
-from tallymark_protocol.definitions.features import check_draws, check_feature
+from tallymark_protocol.definitions.features import (
+    DECIMALS_CHANGED,
+    amount_decimals,
+    check_draws,
+    check_feature,
+)
 from tallymark_protocol.definitions.metrics import validate
 from tallymark_protocol.definitions.plans import check_plan
 from tallymark_protocol.metric_kinds import is_internal
@@ -59,14 +64,14 @@ class DefinitionsFile:
         if len(content) > FILE_BYTES_MAX:
             raise InvalidRequestError(f"{name} has more than {FILE_BYTES_MAX:,} bytes")
         try:
-            self._text = content.decode("utf-8-sig")
-            table = parse_toml(self._text, Decimal)
+            self.text = content.decode("utf-8-sig")
+            table = parse_toml(self.text, Decimal)
         except UnicodeDecodeError as error:
             line = content.count(b"\n", 0, error.start) + 1
             raise InvalidRequestError(f"{name}:{line}: the file must be UTF-8") from None
         except (ValueError, ArithmeticError) as error:
             match = re.search(r"at line (\d+)", str(error))
-            line = int(match[1]) if match else self._text.rstrip().count("\n") + 1
+            line = int(match[1]) if match else self.text.rstrip().count("\n") + 1
             raise InvalidRequestError(f"{name}:{line}: invalid TOML: {error!s:.200}") from None
         with self.located():
             self.document = spelling.read(table)
@@ -81,7 +86,7 @@ class DefinitionsFile:
 
     def describe(self, error: EntryError) -> str:
         """Return an error with its line. For a whole entry, that is the line of the first key that the message names."""
-        lines, path, message = toml_text.key_lines(self._text), error.path, error.message
+        lines, path, message = toml_text.key_lines(self.text), error.path, error.message
         for field, key in _KEYS.items():
             message = re.sub(rf"(?<!')\b{field}\b", key, message)
         while path and path not in lines:
@@ -141,11 +146,9 @@ def definitions_of(document: FileDocument, present: Present) -> Definitions:
 def _add_feature(document: FeatureDocument, metrics: Mapping[str, MetricSchema], to: Definitions) -> None:
     code = document.code
     drawn = [lookup(metrics, draw.metric, "metric", ("features", code, "draws")) for draw in document.draws]
-    decimals = next((one.places for one in drawn if one.aggregation.has_values), None)
+    decimals = amount_decimals(drawn, unit_of(document))
     if code in to.decimals and drawn and decimals != to.decimals[code]:
-        raise EntryError(
-            ("features", code, "draws"), "the metrics' decimals differ from those of the existing grants"
-        )
+        raise EntryError(("features", code, "draws"), DECIMALS_CHANGED)
     feature = to.features[code] = feature_of(document, to.decimals.setdefault(code, decimals))
     check_feature(feature)
     check_draws(feature, drawn)

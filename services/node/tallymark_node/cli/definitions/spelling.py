@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from tallymark_documents.features import DrawDocument
+from tallymark_documents.features import DrawDocument, UnitDocument
 from tallymark_documents.plans import AllowanceDocument, PlanAllowanceDocument, PlanDocument, RolloverDocument
 from tallymark_documents.usage import Dimension
 from tallymark_node.cli.definitions.entries import EntryError, FileDocument, KeyPath
@@ -28,6 +28,7 @@ _SHORT: Final[dict[type, str]] = {
     PlanAllowanceDocument: "amount",
     Dimension: "key",
     DrawDocument: "metric",
+    UnitDocument: "name",
 }
 # The types whose table can be replaced by `true`, with what that stands for.
 _TRUE: Final[dict[type, dict[str, Any]]] = {

@@ -1,0 +1,77 @@
+"""`/v1/model-calls/quote`: what a call of a language model can cost, for a client that then reserves and settles it."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route, nothing
+from tallymark_documents import values
+from tallymark_documents.amounts import UnitName
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.limits import VALUE_MAX
+from tallymark_protocol.messages import ModelQuoteGet
+from tallymark_protocol.rules.access import Right, check_metrics
+from tallymark_protocol.rules.model_calls import KINDS
+
+
+class ModelCall(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A call that is about to be made."""
+
+    feature: str
+    model: str
+    most: Annotated[
+        dict[str, Annotated[int, Meta(ge=0, le=VALUE_MAX)]],
+        Meta(
+            description=f"The most that the call can use, by kind: {', '.join(KINDS)}. The first is all its input."
+        ),
+    ]
+    tier: Annotated[str, Meta(description="The tier of service, such as `priority`.")] = ""
+    properties: Annotated[dict[str, str], Meta(description="Those of the usage.")] = {}
+
+
+class Variant(msgspec.Struct, frozen=True):
+    """The calls of a model that have the same rates."""
+
+    name: Annotated[str, Meta(description="Their property `priced_as`.")]
+    tier: str
+    above: Annotated[int, Meta(description="They have more input tokens than this.")]
+
+
+class Quote(msgspec.Struct, frozen=True, kw_only=True):
+    """What to reserve, and how to settle."""
+
+    amount: str
+    unit: UnitName
+    metrics: Annotated[dict[str, str], Meta(description="By kind, the metric that counts it.")]
+    variants: Annotated[list[Variant], Meta(description="A call is of the last variant that fits it.")]
+
+
+async def quote(context: ApiContext, call: Call) -> Answer:
+    """Return what a model call can cost."""
+    asked = ModelQuoteGet(**msgspec.structs.asdict(call.document))
+    found = await context.client._quote(asked, limits.CALL_SECONDS)
+    check_metrics(call.grants, found.metrics.values())
+    variants = [Variant(one.name, one.tier, one.above) for one in found.variants]
+    amount = values.shown(found.amount, found.decimals)
+    return Answer(
+        200, Quote(amount=amount, unit=found.unit or None, metrics=found.metrics, variants=variants)
+    )
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/model-calls/quote",
+        "Ask what a call of a language model can cost",
+        quote,
+        {200: Quote},
+        Permit((Right.INGEST,), nothing, lambda call: [grants_metric(call.document.feature)]),
+        body=ModelCall,
+        repeats=Repeats.HARMLESS,
+        description="Reserve the amount with `/v1/reservations`, call the model, and settle its count.",
+    )
+]
