@@ -93,6 +93,7 @@ type FeatureLine struct {
 	Feature       string
 	OverHardLimit string `json:"over_hard_limit"` // the part of Over that came under a hard limit
 	Accounts      []FeatureShare
+	Unit          string // of the amounts, such as "USD"; empty: none
 }
 
 // AdjustmentLine is a change of an earlier bill's line. For a feature, the TotalChange is that of its overage.
@@ -106,6 +107,7 @@ type AdjustmentLine struct {
 	Plans         []PlanLine // the differences of a feature's usage, or for the metric "tallymark.plans" of quantities
 	Correction    string     // empty: the cause is late usage, a load, or several changes
 	IsRevert      bool       `json:"is_revert"`
+	Unit          string     // of a feature's amounts, such as "USD"; empty: none
 }
 
 // BillsRequest chooses bills.

@@ -19,6 +19,7 @@ type Entitlement struct {
 	AsOf       time.Time `json:"as_of"`
 	Limit      Limit
 	MaxOverage string `json:"max_overage"` // empty: no maximum
+	Unit       string // of the amounts, such as "USD"; empty: none
 }
 
 // Entitlements returns an account's entitlement for every feature that the key covers, by the feature's code.

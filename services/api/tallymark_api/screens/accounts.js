@@ -3,13 +3,13 @@
 import { adjustments, correctionForm, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
 import { allowance } from "./allowances.js";
-import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike } from "./api.js";
+import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike, unitsOf } from "./api.js";
 import { capSection } from "./caps.js";
 import { sparkline } from "./chart.js";
 import { nowMs } from "./clock.js";
 import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
-import { h, link, moment, table } from "./elements.js";
+import { amountCell, h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
 import { billingStart, change, day, dayInWords, difference, number, time } from "./format.js";
 import { grantSection } from "./grants.js";
@@ -52,11 +52,11 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
 /** Returns what an account has used of some features in its last months, the newest first. */
 async function months(account, features, billing) {
   const [from, to] = [-MONTHS_DAYS, 40].map((count) => new Date(nowMs() + count * 86_400_000).toISOString());
-  const rows = await each(features, async ({ code, time_zone: own }) => {
+  const rows = await each(features, async ({ code, time_zone: own, unit }) => {
     // A feature from a release that kept no months has none.
     const found = await ask("/v1/feature-usage", { account, feature: code, from, to }).catch((error) => (error.status === 400 ? { months: [] } : Promise.reject(error)));
     const zone = billing.time_zone ?? own;
-    return found.months.filter((one) => Number(one.used)).reverse().map((one) => [code, days(one.period, zone), one.used, one.included, one.over]);
+    return found.months.filter((one) => Number(one.used)).reverse().map((one) => [code, days(one.period, zone), ...[one.used, one.included, one.over].map((amount) => amountCell(amount, unit?.name))]);
   });
   return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["over", true]], rows.flat(), "No feature was used in the last year.", `${account} months`)];
 }
@@ -64,8 +64,9 @@ async function months(account, features, billing) {
 /** Returns an account's latest refusals. */
 async function refusals(account, features, billing) {
   const found = await each(features, ({ code }) => ask("/v1/refusals", { account, feature: code }));
-  const zone = billing.time_zone ?? "UTC";
-  const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.cap ? `the cap ${one.cap}` : "the limit", one.amount, one.left, one.over]));
+  const [zone, unitOf] = [billing.time_zone ?? "UTC", unitsOf(features)];
+  const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.cap ? `the cap ${one.cap}` : "the limit",
+    ...[one.amount, one.left, one.over].map((amount) => amountCell(amount, unitOf(feature)))]));
   const since = found.map((one) => one.since).sort().at(-1);
   return [table([["time", false], ["feature", false], ["call", false], ["refused by", false], ["requested", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
     found.filter((one) => one.count).map((one) => h("p", { class: "soft" }, `${one.feature}: ${number(String(one.count))} refused since ${time(one.since, zone)}.`))];
@@ -114,7 +115,7 @@ export async function account([name], settings) {
   const timeOf = (feature) => (instant) => dayInWords(instant, billing.time_zone ?? feature.time_zone);
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
-  const viewer = { account: name, isCustomer: false, maySet: mayCredit, timeOf: dayInWords, zoneOf: (code) => billing.time_zone ?? drawn.find((one) => one.code === code).time_zone };
+  const viewer = { account: name, isCustomer: false, maySet: mayCredit, timeOf: dayInWords, unitOf: unitsOf(features), zoneOf: (code) => billing.time_zone ?? drawn.find((one) => one.code === code).time_zone };
   const [capped, subscribed, granted] = await Promise.all([
     drawn.length > 0 && capSection(viewer, drawn.map(({ code }) => code)), subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing),
   ]);

@@ -2,12 +2,12 @@
 
 import { ask } from "./api.js";
 import { badge, figure, h, meter } from "./elements.js";
-import { number, sum } from "./format.js";
+import { inUnit, sum } from "./format.js";
 import { live } from "./parts.js";
 
 const NEARLY = 0.8; // of what is included
 
-const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "Hard limit." : `Soft limit${most === null ? "" : `, up to ${number(most)} over`}.`);
+const limitOf = ({ limit, max_overage: most, unit }) => (limit === "hard" ? "Hard limit." : `Soft limit${most === null ? "" : `, up to ${inUnit(most, unit)} over`}.`);
 
 /**
  * Returns the tile of a feature.
@@ -17,19 +17,20 @@ const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "Hard limi
  */
 export const allowance = (account, feature, timeOf, more = () => null) => live(feature, async () => {
   const [found, end] = await Promise.all([ask("/v1/entitlements", { account, feature }), more()]);
-  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", { class: "soft" }, `${number(found.used)} used`), end];
+  const shown = (amount) => inUnit(amount, found.unit);
+  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", { class: "soft" }, `${shown(found.used)} used`), end];
   const included = sum([found.used, found.left, found.held]);
   if (!Number(included)) {
-    const over = Number(found.overage) > 0 && h("p", {}, badge(`${number(found.overage)} over`, "warn"));
+    const over = Number(found.overage) > 0 && h("p", {}, badge(`${shown(found.overage)} over`, "warn"));
     return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), over, end];
   }
   const part = 1 - Number(found.left) / Number(included);
   const kind = !found.allowed ? "bad" : part >= NEARLY ? "warn" : "";
   return [
-    figure(found.left, " left"),
+    figure(found.left, " left", found.unit),
     meter(part, kind),
-    h("p", {}, `${number(found.used)} of ${number(included)} used `, Number(found.overage) > 0 && badge(`${number(found.overage)} over`, "warn"), " ", !found.allowed && badge("refused now", "bad")),
-    h("p", { class: "soft" }, [Number(found.rolled_over) > 0 && `Includes ${number(found.rolled_over)} rolled over.`, Number(found.held) > 0 && `${number(found.held)} reserved.`, limitOf(found), found.resets_at && `Resets on ${timeOf(found.resets_at)}.`].filter(Boolean).join(" ")),
+    h("p", {}, `${shown(found.used)} of ${shown(included)} used `, Number(found.overage) > 0 && badge(`${shown(found.overage)} over`, "warn"), " ", !found.allowed && badge("refused now", "bad")),
+    h("p", { class: "soft" }, [Number(found.rolled_over) > 0 && `Includes ${shown(found.rolled_over)} rolled over.`, Number(found.held) > 0 && `${shown(found.held)} reserved.`, limitOf(found), found.resets_at && `Resets on ${timeOf(found.resets_at)}.`].filter(Boolean).join(" ")),
     end,
   ];
 });

@@ -90,6 +90,12 @@ export function allMetrics() {
 /** Returns the features. */
 export const allFeatures = async () => (await ask("/v1/features")).features;
 
+/** Returns the name of each feature's unit, as a function of the feature's code. */
+export const unitsOf = (features) => (code) => features.find((one) => one.code === code)?.unit?.name;
+
+/** Returns `unitsOf` the features that the key covers. */
+export const allUnits = async () => unitsOf(await allFeatures().catch(ifForbidden([])));
+
 /** Returns the current version of each plan. */
 export const allPlans = async () => (await ask("/v1/plans")).plans;
 

@@ -1,8 +1,8 @@
 // The bill screens: reviewing and closing a month's bills, and one account's bill.
 
 import { allFeatures, allMetrics, ask, textOf } from "./api.js";
-import { h, link, saveText, table } from "./elements.js";
-import { day, many, number } from "./format.js";
+import { amountCell, h, link, saveText, table } from "./elements.js";
+import { day, inUnit, isCurrency, many, number, sum } from "./format.js";
 import { invoices } from "./invoices.js";
 import { linesOf, stateOf } from "./lines.js";
 import { act, changing, live, sure } from "./parts.js";
@@ -28,12 +28,14 @@ async function listed(period) {
     unanswered.push(...Object.entries(page.unanswered));
     cursor = page.next;
   } while (cursor && found.length < LISTED);
-  const amounts = (bill) => [...bill.usage.map((line) => `${line.metric} ${number(line.total)}`), ...bill.features.filter((line) => Number(line.over)).map((line) => `${line.feature} ${number(line.over)} over`)];
+  const amounts = (bill) => [...bill.usage.map((line) => `${line.metric} ${number(line.total)}`), ...bill.features.filter((line) => Number(line.over)).map((line) => `${line.feature} ${inUnit(line.over, line.unit)} over`)];
   const hasPlans = found.some((bill) => bill.plans.length);
+  const costly = [...new Map(found.flatMap((bill) => bill.features).filter(({ unit }) => isCurrency(unit)).map(({ feature, unit }) => [feature, unit]))].sort();
+  const costs = (bill) => costly.map(([feature, unit]) => amountCell(sum(bill.features.filter((line) => line.feature === feature).map(({ used }) => used)), unit));
   const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((bill) => [
-    link(["bills", bill.account], bill.account, { period }), h("span", {}, stateOf(bill)), ...(hasPlans ? [bill.plans.map(planInWords).join("; ")] : []), amounts(bill).join(", "), bill.adjustments.length]);
+    link(["bills", bill.account], bill.account, { period }), h("span", {}, stateOf(bill)), ...(hasPlans ? [bill.plans.map(planInWords).join("; ")] : []), amounts(bill).join(", "), ...costs(bill), bill.adjustments.length]);
   return [
-    table([["account", false], ["state", false], ...(hasPlans ? [["plans", false]] : []), ["lines", false], ["adjustments", true]], rows, "No bills with usage in this month."),
+    table([["account", false], ["state", false], ...(hasPlans ? [["plans", false]] : []), ["lines", false], ...costly.map(([feature]) => [`cost of ${feature}`, true]), ["adjustments", true]], rows, "No bills with usage in this month."),
     cursor && h("p", { class: "soft" }, `Showing ${many(found.length, "bill")}. The export contains all bills.`),
     unanswered.map(([account, reason]) => h("p", { class: "bad" }, `The bill of ${account} can't be computed: ${reason}`)),
   ];

@@ -2,7 +2,7 @@
 
 import { ask } from "./api.js";
 import { capEditor } from "./editors.js";
-import { badge, h, meter, table } from "./elements.js";
+import { amountCell, badge, h, meter, table } from "./elements.js";
 import { day, midnight, number } from "./format.js";
 import { AMOUNT, asking, changing, folded, form, group, input, live, opening, sure } from "./parts.js";
 import { capInWords, limitInWords } from "./terms.js";
@@ -20,6 +20,7 @@ const USAGE = [["used", "mixed"], ["held", "mixed"], ["left", "mixed"], ["resets
  * @property {boolean} isCustomer
  * @property {boolean} maySet
  * @property {(feature: string) => string|undefined} zoneOf returns the zone of the account's days
+ * @property {(feature: string) => string|undefined} unitOf returns the name of a feature's unit
  * @property {(instant: string, zone: string|undefined) => string} timeOf says an instant
  */
 
@@ -38,7 +39,7 @@ const durationOf = (known, ends) => [
 ];
 
 /** Returns the form that changes a cap's amount, or its amount for one `value` of its dimension. */
-function amountForm({ account, zoneOf }, opened, value) {
+function amountForm({ account, unitOf, zoneOf }, opened, value) {
   const { feature, cap: { code, per } } = opened;
   const dayOf = ({ expires_at: instant }) => (instant ? day(instant, zoneOf(feature)) : "");
   return asking([
@@ -51,7 +52,7 @@ function amountForm({ account, zoneOf }, opened, value) {
     const expiry = ends === dayOf(known) ? known.expires_at : ends ? midnight(ends, zoneOf(feature)) : null;
     if (amount === before && expiry === known.expires_at) throw new Error("the form has no changes");
     return {
-      says: `The cap ${code} changes from ${limitInWords(before)} to ${limitInWords(amount)}${value ? ` for ${per} ${value.value}` : ""}. The cap keeps its count.`,
+      says: `The cap ${code} changes from ${limitInWords(before, unitOf(feature))} to ${limitInWords(amount, unitOf(feature))}${value ? ` for ${per} ${value.value}` : ""}. The cap keeps its count.`,
       notes: durationOf(known, ends),
       work: () => put(account, feature, cap, { expires_at: expiry, by_customer: isCustomers(known) }),
       isFinal: false,
@@ -59,14 +60,14 @@ function amountForm({ account, zoneOf }, opened, value) {
   });
 }
 
-function newForm({ account, isCustomer, zoneOf }, features) {
+function newForm({ account, isCustomer, unitOf, zoneOf }, features) {
   const editor = capEditor("");
   return asking([], "Add the cap", async (values) => {
     const [{ feature, ends }, cap] = [values, editor.read(values)];
     const known = await present(account, feature, cap.code, isCustomer);
     return {
-      says: `${feature} gets the cap ${cap.code}: ${capInWords(cap)}.`,
-      notes: [known && `It replaces the cap with this code: ${capInWords(known.cap)}.`, ...durationOf(known, ends)],
+      says: `${feature} gets the cap ${cap.code}: ${capInWords(cap, unitOf(feature))}.`,
+      notes: [known && `It replaces the cap with this code: ${capInWords(known.cap, unitOf(feature))}.`, ...durationOf(known, ends)],
       work: () => put(account, feature, cap, { expires_at: ends ? midnight(ends, zoneOf(feature)) : null }),
       isFinal: false,
     };
@@ -75,10 +76,11 @@ function newForm({ account, isCustomer, zoneOf }, features) {
 
 /** Returns the customer's form for a budget; nothing for a feature that allows no overage. */
 async function budgetForm(account, feature) {
-  if ((await ask("/v1/entitlements", { account, feature })).limit !== "soft") return null;
+  const { limit, unit } = await ask("/v1/entitlements", { account, feature });
+  if (limit !== "soft") return null;
   const said = h("p", { role: "status" });
   return h("div", { class: "opened" }, h("h3", {}, `Budget for overage of ${feature}`),
-    form([["budget", "The most to use each month beyond what is included", AMOUNT]], "Set the budget", async ({ budget: amount }) => {
+    form([["budget", `The most to use each month beyond what is included${unit ? `, in ${unit}` : ""}`, AMOUNT]], "Set the budget", async ({ budget: amount }) => {
       said.replaceChildren();
       const known = (await capsOf(account, { feature })).find((one) => isCustomers(one) && one.cap.counts === "overage");
       await put(account, feature, { code: known?.cap.code ?? BUDGET, amount, every: "month", counts: "overage" });
@@ -87,7 +89,8 @@ async function budgetForm(account, feature) {
 }
 
 /** Returns the cells for `USAGE`. */
-const usageCells = ({ timeOf, zoneOf }, feature, { used, held, left, resets_at: reset }) => [used, held, left ?? "no limit", reset ? timeOf(reset, zoneOf(feature)) : "no window is open"];
+const usageCells = ({ timeOf, unitOf, zoneOf }, feature, { used, held, left, resets_at: reset }) => [
+  ...[used, held, left].map((amount) => amountCell(amount, unitOf(feature)) ?? "no limit"), reset ? timeOf(reset, zoneOf(feature)) : "no window is open"];
 
 /** Returns a name with a bar that shows how full a count is. */
 function withMeter(name, { amount, left }) {
@@ -98,10 +101,10 @@ function withMeter(name, { amount, left }) {
 const mayChange = ({ maySet, isCustomer }, state) => maySet && (!isCustomer || isCustomers(state));
 
 function capTable(viewer, caps, place) {
-  const { account, isCustomer, timeOf, zoneOf } = viewer;
+  const { account, isCustomer, timeOf, unitOf, zoneOf } = viewer;
   const rows = caps.map((one) => {
     const { feature, cap, source, expires_at: end } = one;
-    const name = h("span", {}, cap.code, h("small", {}, `${feature}: ${capInWords(cap)}`));
+    const name = h("span", {}, cap.code, h("small", {}, `${feature}: ${capInWords(cap, unitOf(feature))}`));
     const remove = (temporary) => () => changing("POST", "/v1/caps/remove", { account, feature, code: cap.code, by_customer: isCustomers(one), temporary });
     const actions = mayChange(viewer, one) && h("span", { class: "row" }, opening("Raise or lower", place, `Change the cap ${cap.code}`, () => amountForm(viewer, one)),
       ["account", "customer"].includes(source) && (end ? sure("End now", remove(true)) : sure("Remove", remove(false))));
@@ -115,7 +118,7 @@ function capTable(viewer, caps, place) {
 function valueTable(viewer, state, place, wanted) {
   const { feature, cap, values, value_count: count } = state;
   const rows = [...values, ...(!wanted && Number(state.used) + Number(state.held) > 0 ? [state] : [])].map((one) => [
-    withMeter(one.value ?? h("em", {}, `without ${cap.per}`), one), one.amount ?? "no limit", ...usageCells(viewer, feature, one),
+    withMeter(one.value ?? h("em", {}, `without ${cap.per}`), one), amountCell(one.amount, viewer.unitOf(feature)) ?? "no limit", ...usageCells(viewer, feature, one),
     one.value !== null && mayChange(viewer, state) && opening("Set its amount", place, `Change the cap ${cap.code} for ${one.value}`, () => amountForm(viewer, state, one))]);
   const part = !wanted && count > values.length ? `: the ${values.length} of ${number(count)} with the most usage` : "";
   return h("div", { class: "opened" }, h("h3", {}, `Cap ${cap.code}, for each ${cap.per}${part}`),

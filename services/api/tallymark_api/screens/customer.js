@@ -11,7 +11,7 @@ import { badge, figure, h } from "./elements.js";
 import { change, dateIn, day, number, speak, time } from "./format.js";
 import { showFreshness } from "./freshness.js";
 import { PLANS, linesOf, stateOf } from "./lines.js";
-import { allLoaded, leave, live, renewAll } from "./parts.js";
+import { allLoaded, each, leave, live, renewAll } from "./parts.js";
 import { asked, daysLater, later, monthOf, nameOf, spanOf } from "./spans.js";
 import { scheduleOf } from "./terms.js";
 
@@ -76,7 +76,10 @@ function plans() {
 async function caps(features) {
   const found = await rights().catch(() => null);
   const timeOf = (instant, zone) => `${dateOf(day(instant, zone))}, ${time(instant, zone).slice(11, 16)}`;
-  return found?.is_customer && capSection({ account: found.accounts[0], isCustomer: true, maySet: found.sets_caps, timeOf, zoneOf: () => own?.time_zone ?? undefined }, features);
+  if (!found?.is_customer) return null;
+  // A customer token doesn't list features, but each entitlement names its unit.
+  const units = new Map(await each(features, async (feature) => [feature, (await ask("/v1/entitlements", { feature }).catch(() => ({}))).unit]));
+  return capSection({ account: found.accounts[0], isCustomer: true, maySet: found.sets_caps, timeOf, unitOf: (code) => units.get(code), zoneOf: () => own?.time_zone ?? undefined }, features);
 }
 
 /** Returns the bill of the chosen month, with the lines that the address names. It is hidden until the bill is closed or has adjustments. */

@@ -1,7 +1,7 @@
 // The customers screen: all accounts, and whose usage changed.
 
 import { allFeatures, allMetrics, ask, namesLike } from "./api.js";
-import { address, badge, h, link, options, share, table } from "./elements.js";
+import { address, amountCell, badge, h, link, options, share, table } from "./elements.js";
 import { change, difference, many, number } from "./format.js";
 import { live } from "./parts.js";
 import { asked, before, spanLinks } from "./spans.js";
@@ -38,7 +38,8 @@ export async function compared(metric, span, choice, file = "") {
 /** Returns a table of the accounts that have the least left of a feature. */
 async function leastLeft(feature, search) {
   const found = await ask("/v1/entitlements/least", { feature, search, limit: ROWS });
-  const rows = found.rows.map((one) => [link(["accounts", one.account], one.account), one.allowed ? "" : badge("refused now", "bad"), one.left ?? "no limit", one.used, one.overage]);
+  const rows = found.rows.map((one) => [link(["accounts", one.account], one.account), one.allowed ? "" : badge("refused now", "bad"),
+    ...[one.left, one.used, one.overage].map((amount) => amountCell(amount, one.unit) ?? "no limit")]);
   return [table([["account", false], ["", false, true, true], [`${feature} left`, true], ["used", true], ["over", true]], rows, `No ${search ? "such " : ""}account has used ${feature} lately.`, `customers ${feature}`),
     rows.length > 0 && h("p", { class: "row tools soft" }, `${listed(found.accounts, rows)} · ${number(found.refused)} refused now`)];
 }

@@ -1,6 +1,6 @@
 // Builders for page elements. Text always becomes text nodes, so a customer's name is never parsed as markup.
 
-import { decimals, isCut, number } from "./format.js";
+import { decimals, inUnit, isCut, number } from "./format.js";
 
 const ROWS = 50; // of a table at first
 const [NARROW_COLUMNS, NARROW_TEXTS] = [4, 2]; // that a telephone has room for, and how many of them have text; a row with more becomes a block
@@ -22,7 +22,10 @@ export const h = (tag, attributes = {}, ...children) => made(document.createElem
 /** Returns an element of a drawing. */
 export const svg = (tag, attributes = {}, ...children) => made(document.createElementNS(SVG, tag), attributes, children);
 
-const textOf = (value) => (value instanceof Element ? value.textContent : String(value ?? ""));
+/** Returns a feature's amount for a table, which shows it in its unit, and sorts and saves the plain number. */
+export const amountCell = (amount, unit) => (unit && amount !== null ? h("data", { value: amount }, inUnit(amount, unit)) : amount);
+
+const textOf = (value) => (value instanceof HTMLDataElement ? value.value : value instanceof Element ? value.textContent : String(value ?? ""));
 
 /** Returns what a cell is sorted by: a number, or a text. */
 function orderOf(value, isNumber) {
@@ -112,8 +115,8 @@ export const moment = (instant, text) => h("time", { datetime: instant }, text);
 export const badge = (text, kind = "") => h("span", { class: `badge ${kind}` }, text);
 
 /** Returns the number that a section is about, in smaller type where it lacks room. */
-export function figure(total, words = "") {
-  const text = number(total) + words;
+export function figure(total, words = "", unit = null) {
+  const text = inUnit(total, unit) + words;
   return h("p", { class: `figure ${text.length > 16 ? "longer" : text.length > 9 ? "long" : ""}`, title: isCut(total) && total }, text);
 }
 

@@ -1,30 +1,56 @@
-// The section that lists, creates and changes features: their rates, alert thresholds, caps and default allowances.
+// The section that lists, creates and changes features: their units, rates, alert thresholds, caps and default allowances.
 
 import { allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "./api.js";
 import { deleteUnused, reaching } from "./definitions.js";
 import { PERCENTS, allowanceEditor, capsEditor, pairsEditor } from "./editors.js";
 import { h, link, table } from "./elements.js";
-import { listOf, number } from "./format.js";
+import { inUnit, listOf, many, number, scaled } from "./format.js";
 import { asking, changing, folded, group, input, live, opening, shownIf } from "./parts.js";
 import { capEntries, capLines, differences, termsOf } from "./terms.js";
 
 const GRANTS = "tallymark.grants."; // begins the code of the metric that has a feature's grants
 const DRAWING = ["count", "sum"]; // the aggregations of the metrics that can draw on a feature
 const BY = "by "; // before a dimension, in the choice of a rate
+const DECIMALS_MAX = 12; // of a unit
 const RATE = { type: "number", min: 0, required: true };
 
 /** Returns the rates of a draw, each with what it applies to. */
-const ratesOf = ({ metric, rate = 1, by, rates = {}, otherwise }) => (by === undefined ? [[metric, number(rate)]]
-  : [...Object.entries(rates).map(([value, one]) => [`${metric} with ${by} = ${value}`, number(one)]), [`${metric} with any other ${by}`, number(otherwise)]]);
+const ratesOf = ({ metric, rate = 1, by, rates = {}, otherwise }) => (by === undefined ? [[metric, rate]]
+  : [...Object.entries(rates).map(([value, one]) => [`${metric} with ${by} = ${value}`, one]), [`${metric} with any other ${by}`, otherwise]]);
 
-const alertsOf = ({ alert_at_percent: percents = [], alert_below: amounts = [] }) =>
-  [...percents.map((one) => `at ${one} % used`), ...amounts.map((one) => `below ${number(one)} left`)].join(", ");
+/** Returns a function that says a rate as a price, and the words for the quantity that suits rates up to `highest`. `cli/rate_text.py` has the same rule. */
+function pricing({ name, decimals }, highest) {
+  const [count, per] = !highest || highest * 100 >= 10 ** decimals ? [1n, "each"] : highest * 1_000 >= 10 ** decimals ? [1_000n, "per thousand"] : [1_000_000n, "per million"];
+  return [(rate) => inUnit(scaled(BigInt(rate) * count, decimals), name), per];
+}
+
+function rateInWords(rate, unit) {
+  if (!unit) return number(rate);
+  const [priceOf, per] = pricing(unit, rate);
+  return `${priceOf(rate)} ${per}`;
+}
+
+/** Returns the lines with a draw's rates: factors, or prices if the feature has a unit. */
+function rateLines(draw, unit) {
+  const rates = ratesOf(draw);
+  if (!unit) return rates.map(([name, rate]) => h("div", {}, `${name} × ${number(rate)}`));
+  const [lowest, highest] = [Math.min, Math.max].map((pick) => pick(...rates.map(([, rate]) => rate)));
+  const [priceOf, per] = pricing(unit, highest);
+  const summary = `${draw.metric}: ${lowest < highest ? `${priceOf(lowest)} to ` : ""}${priceOf(highest)} ${per}`;
+  if (!draw.by) return h("div", {}, summary);
+  return h("details", { class: "rates", "data-key": draw.metric }, h("summary", {}, summary),
+    [...Object.entries(draw.rates ?? {}), [`any other ${draw.by}`, draw.otherwise]].map(([value, rate]) => h("small", {}, `${value}: ${priceOf(rate)}`)));
+}
+
+const alertsOf = ({ alert_at_percent: percents = [], alert_below: amounts = [], unit }) =>
+  [...percents.map((one) => `at ${one} % used`), ...amounts.map((one) => `below ${inUnit(one, unit?.name)} left`)].join(", ");
 
 /** Returns a feature's settings in words, by name. */
-const settingsOf = (feature) => new Map([
-  ...feature.draws.flatMap(ratesOf).map(([name, rate]) => [`Rate of ${name}`, rate]),
-  ...capEntries(feature),
-  ["Alerts", alertsOf(feature)], ["Default allowance", feature.default && termsOf(feature.default)], ["Description", feature.description],
+const settingsOf = ({ unit, ...feature }) => new Map([
+  ["Unit", unit && `${unit.name}${unit.decimals ? `, with ${many(unit.decimals, "decimal")} in rates` : ""}`],
+  ...feature.draws.flatMap(ratesOf).map(([name, rate]) => [`Rate of ${name}`, rateInWords(rate, unit)]),
+  ...capEntries(feature, unit?.name),
+  ["Alerts", alertsOf({ ...feature, unit })], ["Default allowance", feature.default && termsOf(feature.default, unit?.name)], ["Description", feature.description],
 ].filter(([, words]) => words));
 
 /** Returns the default plan if it includes a feature. */
@@ -52,9 +78,9 @@ function drawEditor(metric, dimensions, known) {
 }
 
 /** Returns in words how many accounts have used a feature's monthly default allowance up; nothing where one metric's totals don't show that. */
-async function reached({ draws: [draw, ...others], default: allowance }) {
+async function reached({ draws: [draw, ...others], default: allowance, unit }) {
   if (!draw || others.length || draw.by || allowance?.every !== "month" || allowance.amount === null) return "";
-  return `Already reached this month by ${await reaching(draw.metric, "month", Number(allowance.amount) / draw.rate)}.`;
+  return `Already reached this month by ${await reaching(draw.metric, "month", Number(`${allowance.amount}e${unit?.decimals ?? 0}`) / draw.rate)}.`;
 }
 
 /** Returns the form that creates a feature, or changes the feature `known`. */
@@ -65,7 +91,8 @@ function featureForm(metrics, known) {
   const caps = capsEditor("", known?.caps);
   const shown = new Set(known?.caps?.map(({ code }) => code)); // a cap that somebody adds while the form is open stays
   return asking([], known ? "Change the feature" : "Create the feature", async (values) => {
-    const { code = known.code, time_zone: zone = known.time_zone, description, percents, below } = values;
+    const { code = known.code, time_zone: zone = known.time_zone, description, percents, below, unit: unitName, decimals = known.unit?.decimals ?? 0 } = values;
+    if (!unitName && Number(decimals)) throw new Error("rates with decimals need a unit: fill in its name");
     const [features, plans] = await Promise.all([allFeatures(), allPlans()]);
     const before = features.find((one) => one.code === code);
     if (before && !known) throw new Error(`there is a feature ${code} already`);
@@ -73,7 +100,7 @@ function featureForm(metrics, known) {
     const unseen = (before?.caps ?? []).filter((cap) => !shown.has(cap.code) && !edited.some((one) => one.code === cap.code));
     const feature = {
       code, time_zone: zone, description, draws: draws.map(({ read }) => read(values)).filter(Boolean), default: allowance.read(values), alert_at_percent: listOf(percents).map(Number), alert_below: listOf(below),
-      caps: [...edited, ...unseen],
+      caps: [...edited, ...unseen], unit: unitName ? { name: unitName, decimals: Number(decimals) } : undefined,
     };
     const changes = differences(before && settingsOf(before), settingsOf(feature));
     if (before && !changes.length) throw new Error("the form has no changes");
@@ -93,7 +120,9 @@ function featureForm(metrics, known) {
   },
   group("Feature", !known && input("code", "Code", { required: true, placeholder: "credits" }), input("description", "Description", { value: known?.description }),
     !known && input("time_zone", "Time zone", { required: true, value: "UTC" })),
-  h("p", { class: "soft" }, "A rate is how much of the feature one event of a count uses, or one unit of a sum."),
+  group("Unit of its amounts", input("unit", "A currency, such as USD, or a word", { value: known?.unit?.name, placeholder: "none" }),
+    input("decimals", "Decimals of rates; they can't change", { type: "number", min: 0, max: DECIMALS_MAX, value: known?.unit?.decimals, placeholder: "none", disabled: Boolean(known) })),
+  h("p", { class: "soft" }, "A rate is how much of the feature one event of a count uses, or one unit of a sum. With 9 decimals, a rate of 2500 is 0.0000025."),
   draws.map(({ fields }) => fields),
   group("Alert thresholds, comma-separated",
     input("percents", "Percent used", { value: known?.alert_at_percent?.join(", "), ...PERCENTS }),
@@ -110,10 +139,10 @@ export async function featureSection() {
   const section = live("Features and rates", async () => {
     const [features, metrics, plans] = await Promise.all([allFeatures(), allMetrics(), allPlans().catch(ifForbidden([]))]);
     const rows = features.map((one) => {
-      const [plan, rates] = [defaultPlanWith(plans, one.code), one.draws.flatMap(ratesOf)];
-      return [h("span", {}, one.code, h("small", {}, one.description)), rates.length ? h("div", {}, rates.map(([name, rate]) => h("div", {}, `${name} × ${rate}`))) : "none: access only",
-        alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], plan.code)) : one.default ? termsOf(one.default) : "nothing",
-        one.caps ? h("div", {}, capLines(one).map((line) => h("div", {}, line))) : "–",
+      const [plan, unit] = [defaultPlanWith(plans, one.code), one.unit?.name];
+      return [h("span", {}, one.code, h("small", {}, one.description)), one.draws.length ? h("div", {}, one.draws.map((draw) => rateLines(draw, one.unit))) : "none: access only",
+        alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], plan.code)) : one.default ? termsOf(one.default, unit) : "nothing",
+        one.caps ? h("div", {}, capLines(one, unit).map((line) => h("div", {}, line))) : "–",
         mayChange && opening("Change", place, `Change ${one.code}`, () => featureForm(metrics, one))];
     });
     return table([["feature", false], ["rates", false], ["alerts", false], ["default allowance", false], ["caps", false], ["", false]], rows, "No features yet. A feature limits what accounts may use.");

@@ -44,6 +44,29 @@ function exactly(whole, padded) {
   return whole.replace(/\B(?=(\d{3})+$)/g, ",") + (padded ? `.${padded}` : "");
 }
 
+// By currency, its symbol and the decimals that it always shows. `values/units.py` has the same table.
+const CURRENCIES = new Map([["USD", ["$", 2]], ["EUR", ["€", 2]], ["GBP", ["£", 2]], ["JPY", ["¥", 0]]]);
+
+/** Returns whether the name of a unit is that of a currency. */
+export const isCurrency = (unit) => CURRENCIES.has(unit);
+
+/** Returns an amount of a feature with all its digits, in the unit of that name: "$5.00", "1,200 credits". Without a unit it is a `number`. */
+export function inUnit(text, unit) {
+  const [, sign, whole, fraction] = /^(-?)(\d+)(?:\.(\d*?)0*)?$/.exec(text ?? "") ?? [];
+  if (!unit || !whole) return number(text);
+  if (!isCurrency(unit)) return `${exactly(sign + whole, fraction ?? "")} ${unit}`;
+  const [symbol, shown] = CURRENCIES.get(unit);
+  const digits = (fraction ?? "").padEnd(shown, "0");
+  if (!language) return sign + symbol + exactly(whole, digits);
+  return new Intl.NumberFormat(language, { style: "currency", currency: unit, currencyDisplay: "narrowSymbol", minimumFractionDigits: digits.length, maximumFractionDigits: digits.length }).format(text);
+}
+
+/** Returns a whole number divided by 10 to a power, as a decimal number. */
+export function scaled(whole, places) {
+  const digits = String(whole).padStart(places + 1, "0");
+  return places ? `${digits.slice(0, -places)}.${digits.slice(-places)}` : digits;
+}
+
 /** Returns how many there are of something. */
 export const many = (count, one) => `${number(count)} ${one}${Number(count) === 1 ? "" : "s"}`;
 

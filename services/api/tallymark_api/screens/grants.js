@@ -1,9 +1,9 @@
 // The section with an account's grants, and the forms that make, change and end them.
 
-import { ask, ifForbidden, may } from "./api.js";
+import { ask, ifForbidden, may, unitsOf } from "./api.js";
 import { limitFields } from "./editors.js";
-import { badge, h, table } from "./elements.js";
-import { day, midnight, number, sum } from "./format.js";
+import { amountCell, badge, h, table } from "./elements.js";
+import { day, inUnit, midnight, sum } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
 import { AMOUNT, asking, changing, folded, live, opening, sure } from "./parts.js";
 import { EVERY, amountOf, conditionsOf, differences, termsOf } from "./terms.js";
@@ -20,6 +20,7 @@ async function effectOf(account, feature, terms) {
   const [{ left }, grants, subscriptions] = await Promise.all([
     ask("/v1/entitlements", { account, feature: feature.code }), grantsOf(account, [feature]), subscriptionsOf(account).catch(ifForbidden([])),
   ]);
+  const unit = feature.unit?.name;
   const active = grants.filter(({ state }) => state === "active");
   const including = subscriptions.filter((one) => one.state !== "scheduled" && Object.hasOwn(one.allowances, feature.code));
   const [plans, defaultPlan] = [including.filter(({ state }) => state !== "default"), including.find(({ state }) => state === "default")];
@@ -30,10 +31,10 @@ async function effectOf(account, feature, terms) {
   const then = !kept.includes(null) && sum([...kept, terms.amount]);
   const instead = isReplacing ? `, instead of ${defaultPlan ? `the allowance of the default plan ${defaultPlan.plan}` : "the feature's default"}` : "";
   return {
-    says: `${account} gets ${termsOf(terms)}, of ${feature.code}${instead}. It has ${left === null ? "no limit" : `${number(left)} left`} now${then ? `, and up to ${number(then)} afterwards` : ""}.`,
+    says: `${account} gets ${termsOf(terms, unit)}, of ${feature.code}${instead}. It has ${left === null ? "no limit" : `${inUnit(left, unit)} left`} now${then ? `, and up to ${inUnit(then, unit)} afterwards` : ""}.`,
     notes: !terms.every ? [] : [
-      ...plans.map((one) => `This is not an upgrade: it adds to the ${amountOf(one.allowances[feature.code])} of the plan ${one.plan}. To replace that amount, change the subscription.`),
-      ...recurring.map((one) => `This is not an upgrade: it adds to the grant of ${amountOf(one)}. To replace that amount, change that grant.`),
+      ...plans.map((one) => `This is not an upgrade: it adds to the ${amountOf(one.allowances[feature.code], unit)} of the plan ${one.plan}. To replace that amount, change the subscription.`),
+      ...recurring.map((one) => `This is not an upgrade: it adds to the grant of ${amountOf(one, unit)}. To replace that amount, change that grant.`),
     ],
   };
 }
@@ -47,9 +48,9 @@ const grantForm = (account, features, zoneOf) => asking([
   return { says, notes: [...notes, expires && `The grant expires on ${expires}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
 }, limitFields(""));
 
-function changeForm(account, { feature, id, ...opened }, zone) {
+function changeForm(account, { feature, id, ...opened }, zone, unit) {
   const dayOf = ({ expires_at: instant }) => (instant ? day(instant, zone) : "");
-  const inWords = (grant) => new Map([["Terms", termsOf(grant)], ["Expires", dayOf(grant) || "never"]]);
+  const inWords = (grant) => new Map([["Terms", termsOf(grant, unit)], ["Expires", dayOf(grant) || "never"]]);
   const put = ({ amount, limit, max_overage, expires_at }) => changing("PUT", "/v1/grants", { account, feature, id, amount, limit, max_overage, expires_at });
   return asking([
     ["amount", "Amount", { ...AMOUNT, value: opened.amount, ...(opened.amount === null && { required: false, placeholder: "no limit" }) }],
@@ -60,7 +61,7 @@ function changeForm(account, { feature, id, ...opened }, zone) {
     const wanted = { ...known, amount: amount || null, limit, max_overage: most || null, expires_at: expiry };
     const notes = differences(inWords(known), inWords(wanted));
     if (!notes.length) throw new Error("the form has no changes");
-    return { says: `The grant of ${feature} changes now. The ${number(known.used)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
+    return { says: `The grant of ${feature} changes now. The ${inUnit(known.used, unit)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
   }, limitFields("", opened));
 }
 
@@ -68,13 +69,14 @@ function changeForm(account, { feature, id, ...opened }, zone) {
 export async function grantSection(account, features, billing) {
   const [mayChange, place] = [await may("credit", { account }), h("div", { class: "opened" })];
   const zoneOf = (feature) => billing.time_zone ?? features.find(({ code }) => code === feature).time_zone;
+  const unitOf = unitsOf(features);
   const actions = (one) => mayChange && one.id !== null && one.state !== "ended" && h("span", { class: "row" },
-    opening("Change", place, `Change the grant ${one.id}`, () => changeForm(account, one, zoneOf(one.feature))), sure("End", () => end({ account, ...one })));
+    opening("Change", place, `Change the grant ${one.id}`, () => changeForm(account, one, zoneOf(one.feature), unitOf(one.feature))), sure("End", () => end({ account, ...one })));
   const section = live("Grants", async () => {
     const grants = (await grantsOf(account, features)).reverse().sort((one, other) => (one.state === "ended") - (other.state === "ended"));
-    const rows = grants.map((one) => [h("span", {}, one.feature, h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one), h("small", {}, conditionsOf(one))),
+    const rows = grants.map((one) => [h("span", {}, one.feature, h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
       h("span", {}, badge(one.state, BADGES[one.state]), h("small", {}, `from ${day(one.starts_at, zoneOf(one.feature))}`, one.expires_at && ` to ${day(one.expires_at, zoneOf(one.feature))}`)),
-      one.used, one.left ?? "no limit", actions(one)]);
+      ...[one.used, one.left].map((amount) => amountCell(amount, unitOf(one.feature)) ?? "no limit"), actions(one)]);
     return table([["grant", false], ["amount", false], ["state", false], ["used", "mixed"], ["left", "mixed"], ["", false]], rows, "No grants. A grant gives credits or an allowance apart from a plan.");
   }, { class: "wide" });
   if (mayChange) section.append(place, folded("New grant", async () => grantForm(account, features, zoneOf)));

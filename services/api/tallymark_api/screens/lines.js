@@ -1,7 +1,7 @@
 // The tables with a bill's lines, for the bill screen and the customer page.
 
-import { badge, h, table } from "./elements.js";
-import { day, number } from "./format.js";
+import { amountCell, badge, h, table } from "./elements.js";
+import { day, inUnit, number } from "./format.js";
 
 const STATES = { running: "running", ended: "ended, not closed", closed: "closed" };
 
@@ -18,18 +18,19 @@ function adjustmentRows(one, zone) {
   const row = (name, difference, period = one.period) => [name, days(period, zone(one)), difference, causeOf(one)];
   if (one.metric === PLANS) return one.plans.map((line) => row(`${line.plan}, quantity`, String(line.quantity), line.period));
   const amounts = (label, included, over, period) => [["included", included], ["over", over]]
-    .filter(([, amount]) => Number(amount)).map(([name, amount]) => row(`${label}, ${name}`, amount, period));
+    .filter(([, amount]) => Number(amount)).map(([name, amount]) => row(`${label}, ${name}`, amountCell(amount, one.unit), period));
   const parts = one.plans.length > 1 ? one.plans.flatMap(({ plan, period, features: [part] }) => amounts(`… on ${plan}`, part.included, part.over, period)) : [];
   if (one.feature) return [...amounts(one.feature, one.included, one.difference), ...parts];
   const groups = (one.groups ?? []).map(({ group, total }) => `${Object.values(group).map((value) => (value?.other ? "(other)" : value ?? "(missing)")).join(", ")}: ${number(total)}`);
   return [row(one.metric + (groups.length ? ` (${groups.join("; ")})` : ""), one.difference)];
 }
 
+const usageCells = ({ used, included, over }, unit) => [used, included, over].map((amount) => amountCell(amount, unit));
+
 /** Returns the rows of a feature on each plan line; none if one line has all of it. */
 function planRows(bill, line, zone) {
-  const rows = bill.plans.flatMap(({ plan, period, features }) => features.filter((one) => one.feature === line.feature)
-    .map((one) => [`… on ${plan}`, days(period, zone), one.used, one.included, one.over]));
-  return rows.length === 1 && rows[0][2] === line.used ? [] : rows;
+  const parts = bill.plans.flatMap(({ plan, period, features }) => features.filter((one) => one.feature === line.feature).map((one) => ({ ...one, plan, period })));
+  return parts.length === 1 && parts[0].used === line.used ? [] : parts.map((one) => [`… on ${one.plan}`, days(one.period, zone), ...usageCells(one, line.unit)]);
 }
 
 /**
@@ -41,7 +42,7 @@ export function linesOf(bill, zone, named) {
   const usage = bill.usage.flatMap((line) => [[named?.(line) ?? line.metric, days(line.period, zone(line)), line.total, line.count],
     ...line.accounts.map((one) => [`… from ${one.account}`, "", one.total, one.count])]);
   const features = bill.features.flatMap((line) => [line, ...line.accounts].map((one) => [
-    one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), one.used, one.included, one.over]).concat(planRows(bill, line, zone(line))));
+    one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), ...usageCells(one, line.unit)]).concat(planRows(bill, line, zone(line))));
   const plans = bill.plans.map((one) => [h("span", {}, one.plan, " ", one.term === "year" && badge("yearly", "plain"), one.is_trial && badge("trial", "warn"), one.is_default && badge("default", "plain"),
     one.account !== bill.account && ` from ${one.account}`), days(one.period, zone(one)), one.version, one.quantity]);
   const adjustments = bill.adjustments.flatMap((one) => adjustmentRows(one, zone));
@@ -51,7 +52,7 @@ export function linesOf(bill, zone, named) {
     plans.length > 0 && table([["plan", false], ["period", false], ["version", true], ["quantity", true]], plans),
     usage.length > 0 && table([["metric", false], ["period", false], ["total", "mixed"], ["events", true]], usage),
     features.length > 0 && table([["feature", false], ["period", false], ["used", "mixed"], ["included", "mixed"], ["over", "mixed"]], features),
-    hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} was incurred under a hard limit or in a trial.`)),
+    hard.map((line) => h("p", { class: "soft warn" }, `${inUnit(line.over_hard_limit, line.unit)} of the overage of ${line.feature} was incurred under a hard limit or in a trial.`)),
     adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]].slice(0, width), adjustments.map((row) => row.slice(0, width))),
     plans.length + usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no lines."),
   ];

@@ -1,6 +1,6 @@
 // The plans screen, with all plans side by side, and the screen of one plan, with its versions and subscribers.
 
-import { allFeatures, allPlans, ask, ifForbidden, may, pathOf, versionsOf } from "./api.js";
+import { allFeatures, allPlans, allUnits, ask, ifForbidden, may, pathOf, versionsOf } from "./api.js";
 import { metricSection, some } from "./definitions.js";
 import { badge, h, link, table } from "./elements.js";
 import { featureSection } from "./features.js";
@@ -26,9 +26,9 @@ function subscribersOf(plan, counts) {
 }
 
 /** Returns a table with a column for each plan, and a row for each feature. */
-function comparison(plans, countsOf) {
+function comparison(plans, countsOf, unitOf) {
   const features = [...new Set(plans.flatMap((one) => Object.keys(one.features)))].sort();
-  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? "–" : [amountOf(one), kind !== "pack" && h("small", {}, conditionsOf(one)), ...capLines(one).map((line) => h("small", {}, line))]);
+  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? "–" : [amountOf(one, unitOf(code)), kind !== "pack" && h("small", {}, conditionsOf(one, unitOf(code))), ...capLines(one, unitOf(code)).map((line) => h("small", {}, line))]);
   const isPack = plans[0].kind === "pack";
   const rows = [
     ["code", (one) => [link(["plans", one.code], one.code), " ", one.default && badge("default"), h("small", {}, one.description)]],
@@ -53,12 +53,12 @@ const sizeOf = (plan) => amountsOf(plan).reduce((all, amount) => all + Number(am
 
 /** Returns the tables of all plans by kind. The plans of a group stand together, the default and the smaller plans first. */
 async function comparisons() {
-  const [found, countsOf] = await Promise.all([allPlans(), knownCounts()]);
+  const [found, countsOf, unitOf] = await Promise.all([allPlans(), knownCounts(), allUnits()]);
   if (!found.length) return h("p", { class: "soft" }, "No plans yet. A plan says how much of each feature its subscribers may use.");
   found.sort((one, other) => one.group.localeCompare(other.group) || other.default - one.default || unlimitedOf(one) - unlimitedOf(other) || sizeOf(one) - sizeOf(other));
   return TITLES.map(([kind, title]) => {
     const own = found.filter((one) => one.kind === kind);
-    const tables = Array.from({ length: Math.ceil(own.length / SIDE_BY_SIDE) }, (_, place) => comparison(own.slice(place * SIDE_BY_SIDE, (place + 1) * SIDE_BY_SIDE), countsOf));
+    const tables = Array.from({ length: Math.ceil(own.length / SIDE_BY_SIDE) }, (_, place) => comparison(own.slice(place * SIDE_BY_SIDE, (place + 1) * SIDE_BY_SIDE), countsOf, unitOf));
     return own.length > 0 && [h("h3", {}, title), tables];
   });
 }
@@ -72,9 +72,9 @@ export async function plans() {
 }
 
 async function versionList(code) {
-  const [versions, countsOf] = await Promise.all([versionsOf(code), knownCounts()]);
+  const [versions, countsOf, unitOf] = await Promise.all([versionsOf(code), knownCounts(), allUnits()]);
   const rows = versions.map((one, place) => [String(one.version),
-    h("div", {}, planChanges(versions[place - 1], one).map((line) => h("div", {}, line))), countsOf ? countsOf(code)[one.version] ?? 0 : null]);
+    h("div", {}, planChanges(versions[place - 1], one, unitOf).map((line) => h("div", {}, line))), countsOf ? countsOf(code)[one.version] ?? 0 : null]);
   return table([["version", false], ["changes", false], ["subscribers", true]], rows.reverse(), "");
 }
 
@@ -96,7 +96,7 @@ async function subscriberList(code, first) {
 export async function plan([code], settings) {
   const read = () => ask(pathOf("plans", code));
   const [{ kind }, mayChange, mayCredit] = await Promise.all([read(), mayChangePlans(), may("credit")]);
-  const current = live("Current version", async () => comparison([await read()], await knownCounts()), { class: "wide" });
+  const current = live("Current version", async () => comparison([await read()], ...await Promise.all([knownCounts(), allUnits()])), { class: "wide" });
   const versions = live("Versions", () => versionList(code), { class: "wide" });
   if (mayChange) current.append(folded("Change this plan", async () => planForm(...await Promise.all([allFeatures(), read()]))), folded("Delete this plan", async () => deletionForm(code)));
   if (mayChange && mayCredit && kind !== "pack") versions.append(folded("Migrate subscribers", () => migrationForm(code)));

@@ -1,6 +1,6 @@
 // The section with an account's subscriptions and its billing day, and the forms that change them.
 
-import { allPlans, ask, ifForbidden, may, versionsOf } from "./api.js";
+import { allPlans, ask, ifForbidden, may, unitsOf, versionsOf } from "./api.js";
 import { some } from "./definitions.js";
 import { allowancesEditor } from "./editors.js";
 import { badge, h, link, table } from "./elements.js";
@@ -63,7 +63,7 @@ async function subscribeForm(account, features) {
       says: [`${account} gets ${planInWords({ plan: plan.code, version, quantity: request.quantity ?? old?.quantity })}${old ? `, instead of ${planInWords(old)}` : ""}.`,
         `The change takes effect ${values.when ? whenInWords(values) : mayWait ? "now, or at the term's end if it is a downgrade" : "now"}.`].join(" "),
       notes: [
-        ...allowanceChanges(old?.allowances, { ...plan.features, ...request.overrides ?? staying?.overrides }),
+        ...allowanceChanges(old?.allowances, { ...plan.features, ...request.overrides ?? staying?.overrides }, unitsOf(features)),
         `For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`,
         request.trial_days && `After a trial of ${many(request.trial_days, "day")}, it will ${wordsOf(AFTER_TRIAL, values.after_trial)}.`,
         values.ends && `The subscription ends on ${values.ends}.`,
@@ -72,7 +72,7 @@ async function subscribeForm(account, features) {
         old?.state === "paused" && "This ends the pause.",
         old?.state === "trial" && !request.trial_days && "This ends the trial.",
         old?.next && `This replaces what is scheduled: ${scheduleOf(old, timeIn(billing))}`,
-        ...recurring.map((one) => `Its grant of ${termsOf(one)}, of ${one.feature} stays, and adds to the plan.`),
+        ...recurring.map((one) => `Its grant of ${termsOf(one, unitsOf(features)(one.feature))}, of ${one.feature} stays, and adds to the plan.`),
         ofStripe(old),
       ],
       work: async () => [await changing("POST", "/v1/subscriptions", request), await billingOf(account)],
@@ -159,8 +159,8 @@ function billingInWords(billing) {
 
 const pauseOf = ({ state }) => (state === "paused" ? "Resume" : "Pause");
 
-const included = ({ allowances, overrides }) => h("div", {}, Object.entries(allowances).map(([code, one]) =>
-  h("div", {}, `${code}: ${amountOf(one)} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), [conditionsOf(one), ...capLines(one)].map((line) => h("small", {}, line)))));
+const included = ({ allowances, overrides }, unitOf) => h("div", {}, Object.entries(allowances).map(([code, one]) =>
+  h("div", {}, `${code}: ${amountOf(one, unitOf(code))} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), [conditionsOf(one, unitOf(code)), ...capLines(one, unitOf(code))].map((line) => h("small", {}, line)))));
 
 /** Returns the section with an account's subscriptions and billing day, and the forms that the key may use. */
 export async function subscriptionSection(account, features) {
@@ -175,7 +175,7 @@ export async function subscriptionSection(account, features) {
     const rows = (subscriptions ?? []).map((one) => [
       h("span", {}, link(["plans", one.plan], one.plan), [one.kind === "add_on" && "add-on", `version ${one.version}`, `quantity ${one.quantity}`, termInWords(one, timeIn(billing))].map((text) => text && h("small", {}, text))),
       h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, billing.time_zone ?? "UTC")}`)),
-      included(one), scheduleOf(one, timeIn(billing)) || "–", actions(one)]);
+      included(one, unitsOf(features)), scheduleOf(one, timeIn(billing)) || "–", actions(one)]);
     return [table([["plan", false], ["state", false], ["includes", false], ["scheduled", false], ["", false]], rows, subscriptions ? "No subscriptions." : "The key doesn't cover subscriptions."),
       h("p", { class: "row tools soft" }, billingInWords(billing))];
   }, { class: "wide" });

@@ -1,39 +1,41 @@
 // Describes allowances, caps and subscriptions in words, for the screens and the customer page.
+//
+// `unit` is the name of the feature's unit, if it has one. `unitOf` returns that name for a feature's code.
 
-import { many, number, wordsOf } from "./format.js";
+import { inUnit, many, number, wordsOf } from "./format.js";
 
 export const EVERY = [["month", "each month"], ["day", "each day"], ["year", "each year"], ["", "once"]];
 
 /** Returns how much an allowance or a grant includes, and how often. */
-export const amountOf = ({ amount, every, per_seat: isPerSeat }) => (amount === null ? "no limit" : `${number(amount)}${isPerSeat ? " per seat" : ""} ${wordsOf(EVERY, every)}`);
+export const amountOf = ({ amount, every, per_seat: isPerSeat }, unit) => (amount === null ? "no limit" : `${inUnit(amount, unit)}${isPerSeat ? " per seat" : ""} ${wordsOf(EVERY, every)}`);
 
 /** Returns the limit and the rollover of an allowance or a grant; nothing if it is unlimited. */
-export function conditionsOf({ amount, limit = "hard", max_overage: most, rollover }) {
-  const carried = rollover && `, rolls over${rollover.max ? ` up to ${number(rollover.max)}` : ""}${rollover.months ? ` for ${many(rollover.months, "month")}` : ""}`;
-  return amount === null ? "" : `${limit} limit${most ? ` with up to ${number(most)} over` : ""}${carried || ""}`;
+export function conditionsOf({ amount, limit = "hard", max_overage: most, rollover }, unit) {
+  const carried = rollover && `, rolls over${rollover.max ? ` up to ${inUnit(rollover.max, unit)}` : ""}${rollover.months ? ` for ${many(rollover.months, "month")}` : ""}`;
+  return amount === null ? "" : `${limit} limit${most ? ` with up to ${inUnit(most, unit)} over` : ""}${carried || ""}`;
 }
 
 /** Returns a cap's amount. */
-export const limitInWords = (amount) => (amount === null ? "no limit" : number(amount));
+export const limitInWords = (amount, unit) => (amount === null ? "no limit" : inUnit(amount, unit));
 
 /** Returns the terms of a cap. Of its amounts for named values, only the first `namedMax` are listed. */
-export function capInWords({ amount, every, from_first_use: isFromUse, per, amounts = {}, where = {}, if_missing: missing, counts, alert_at_percent: marks = [] }, namedMax = 3) {
-  const named = Object.entries(amounts).map(([value, one]) => `${value}: ${limitInWords(one)}`);
+export function capInWords({ amount, every, from_first_use: isFromUse, per, amounts = {}, where = {}, if_missing: missing, counts, alert_at_percent: marks = [] }, unit, namedMax = 3) {
+  const named = Object.entries(amounts).map(([value, one]) => `${value}: ${limitInWords(one, unit)}`);
   const listed = [...named.slice(0, namedMax), named.length > namedMax && `and ${number(named.length - namedMax)} more`].filter(Boolean).join(", ");
   return [
-    limitInWords(amount), counts === "overage" && " of overage", ` ${/^\d/.test(every) ? "every" : "each"} ${every}`, isFromUse && " from the first use", per && ` per ${per}`, listed && ` (${listed})`,
+    limitInWords(amount, unit), counts === "overage" && " of overage", ` ${/^\d/.test(every) ? "every" : "each"} ${every}`, isFromUse && " from the first use", per && ` per ${per}`, listed && ` (${listed})`,
     ...Object.entries(where).map(([key, value]) => ` where ${key} = ${value}`), missing === "share" && ", events without the dimension share one count", marks.length > 0 && `, alerts at ${marks.join(", ")} %`,
   ].filter(Boolean).join("");
 }
 
 /** Returns a line for each cap of a feature or of an allowance. */
-export const capLines = ({ caps = [] }) => caps.map((cap) => `cap ${cap.code}: ${capInWords(cap)}`);
+export const capLines = ({ caps = [] }, unit) => caps.map((cap) => `cap ${cap.code}: ${capInWords(cap, unit)}`);
 
 /** Returns the caps of a feature or of an allowance in full, by name, for `differences`. */
-export const capEntries = ({ caps = [] }, of = "") => caps.map((cap) => [`Cap ${cap.code}${of}`, capInWords(cap, Infinity)]);
+export const capEntries = ({ caps = [] }, unit, of = "") => caps.map((cap) => [`Cap ${cap.code}${of}`, capInWords(cap, unit, Infinity)]);
 
 /** Returns all terms of an allowance or a grant, without its caps. */
-export const termsOf = (allowance) => (allowance ? [amountOf(allowance), conditionsOf(allowance)].filter(Boolean).join(", ") : "not included");
+export const termsOf = (allowance, unit) => (allowance ? [amountOf(allowance, unit), conditionsOf(allowance, unit)].filter(Boolean).join(", ") : "not included");
 
 /**
  * Returns a line for each entry that differs.
@@ -45,11 +47,12 @@ export function differences(before, after, missing = "none") {
   return names.map((name) => `${name}: ${before ? `${before.get(name) ?? missing} → ` : ""}${after.get(name) ?? missing}`);
 }
 
-const byFeature = (allowances) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [code, termsOf(one)]));
-const byCap = (allowances) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, ` of ${code}`)));
+const byFeature = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [code, termsOf(one, unitOf(code))]));
+const byCap = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, unitOf(code), ` of ${code}`)));
 
 /** Returns a line for each feature whose allowance differs, and for each cap that does. */
-export const allowanceChanges = (before, after) => [...differences(byFeature(before), byFeature(after), termsOf(null)), ...differences(byCap(before), byCap(after))];
+export const allowanceChanges = (before, after, unitOf) => [
+  ...differences(byFeature(before, unitOf), byFeature(after, unitOf), termsOf(null)), ...differences(byCap(before, unitOf), byCap(after, unitOf))];
 
 /** Returns the plan, the version and the quantity of a subscription or of a bill's line. */
 export const planInWords = ({ plan, version, quantity }) => `${plan}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;

@@ -1,6 +1,6 @@
 // The forms that create, change and delete a plan, and migrate its subscribers. The server checks each preview.
 
-import { allPlans, ask, pathOf, versionsOf } from "./api.js";
+import { allPlans, allUnits, ask, pathOf, unitsOf, versionsOf } from "./api.js";
 import { allowancesEditor } from "./editors.js";
 import { address } from "./elements.js";
 import { listOf, many } from "./format.js";
@@ -26,7 +26,7 @@ const settingsOf = (plan) => plan && new Map([
 ].filter(([, words]) => words));
 
 /** Returns a line for each difference between two versions of a plan; without `before`, for each setting. */
-export const planChanges = (before, after) => [...allowanceChanges(before?.features, after.features), ...differences(settingsOf(before), settingsOf(after))];
+export const planChanges = (before, after, unitOf) => [...allowanceChanges(before?.features, after.features, unitOf), ...differences(settingsOf(before), settingsOf(after))];
 
 /** Returns the form that creates a plan, or changes the plan `known`. */
 export function planForm(features, known) {
@@ -46,7 +46,7 @@ export function planForm(features, known) {
     const ofDefault = plan.default ? " Accounts without a subscription get it immediately." : known?.default ? " Accounts without a subscription lose its allowances immediately." : "";
     return {
       says: `${known ? `${code} gets version ${plan.version}. ${kept}` : `The plan ${code} is created. Its code, kind and group can't change later.`}${ofDefault}`,
-      notes: planChanges(known, plan),
+      notes: planChanges(known, plan, unitsOf(features)),
       work: async () => {
         const stored = await (known ? changing("PUT", path, wanted) : changing("POST", "/v1/plans", wanted));
         known &&= stored; // the form stays open for the next change
@@ -68,7 +68,7 @@ export function planForm(features, known) {
   allowances.fields);
 }
 
-const withCaps = (allowance) => [termsOf(allowance), ...capLines(allowance ?? {})].join("; ");
+const withCaps = (allowance, unit) => [termsOf(allowance, unit), ...capLines(allowance ?? {}, unit)].join("; ");
 const byVersion = (counts, when) => Object.entries(counts).map(([version, count]) => `${many(count, "account")} of version ${version}: ${when}`);
 
 /** Returns the form that moves a plan's subscribers to another version. */
@@ -82,10 +82,11 @@ export async function migrationForm(code) {
     const [path, request] = [`${pathOf("plans", code)}/migrate`, { from_version: from ? Number(from) : null, when: when || null }];
     const found = await ask(path, {}, { method: "POST", document: { ...request, version: to ? Number(to) : null, preview: true } });
     if (!found.accounts) throw new Error(`no subscriber is left to migrate to version ${found.version}`);
+    const unitOf = await allUnits();
     return {
       says: `${many(found.accounts, "account")} will move to version ${found.version}. Usage, rollover, quantities and exceptions stay.`,
       notes: [...byVersion(found.at_once, "immediately"), ...byVersion(found.scheduled, "later, mostly at the term's end"),
-        ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${withCaps(one.before)} → ${withCaps(one.after)}`)],
+        ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${withCaps(one.before, unitOf(one.feature))} → ${withCaps(one.after, unitOf(one.feature))}`)],
       work: () => changing("POST", path, { ...request, version: found.version }),
       done: (result) => `Migrated ${many(totalOf(result.at_once), "account")}, and scheduled ${many(totalOf(result.scheduled), "account")}.`,
       isFinal: false,

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli import parse
+from tallymark_node.cli.amounts import amount_text, measure_of, unit_names
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
@@ -119,7 +120,7 @@ async def _list(
         if code is not None:
             await metric(client, code)
         schemas = await client.metrics.list()
-        units = Units(schemas, scaled=scaled)
+        units = Units(schemas, scaled=scaled, names=await unit_names(client))
         if options.as_json:
             listed = output.LongList()
             count, more = 0, False
@@ -218,7 +219,7 @@ async def _follow(
                     await metric(client, code)
                 schemas = await client.metrics.list()
                 zones = {} if options.as_json else await clocks(client, schemas)
-                units = Units(schemas, scaled=scaled)
+                units = Units(schemas, scaled=scaled, names=await unit_names(client))
                 subscription = client.alerts.subscribe(
                     account_ids=account, metric_codes=code, since=offsets.read()
                 )
@@ -327,10 +328,10 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
     """Return an alert as the cells of `ALERT_COLUMNS`, with its period in the metric's zone if `zones` has that."""
     from tallymark_node import output
 
-    decimals = units.of(alert.metric_code)
-    value = output.number(alert.threshold_value, decimals)
+    measure = measure_of(units.of(alert.metric_code), units.name_of(alert.metric_code))
+    value = amount_text(alert.threshold_value, measure)
     if alert.last_multiple > 1 or alert.first_multiple != alert.last_multiple:
-        reached = output.number(alert.threshold_value * alert.last_multiple, decimals)
+        reached = amount_text(alert.threshold_value * alert.last_multiple, measure)
         threshold = f"{alert.threshold_code} ({reached}, every {value})"
     else:
         threshold = f"{alert.threshold_code} ({value})"
@@ -339,14 +340,14 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
             "" if alert.cap_value is None else f" for {alert.cap_value}"
         )
     if alert.left is not None:
-        threshold += f", {output.number(alert.left, decimals)} left"
+        threshold += f", {amount_text(alert.left, measure)} left"
     zone = zones.get(alert.metric_code)
     return (
         alert.account,
         alert.metric_code,
         threshold,
         output.span(alert.period.start_ns, alert.period.end_ns, zone).removesuffix(" (UTC)"),
-        output.number(alert.value_at_cross, decimals),
+        amount_text(alert.value_at_cross, measure),
         f"{alert.triggered_at:%Y-%m-%d %H:%M:%S}",
     )
 

@@ -1,29 +1,87 @@
-"""Amounts of features as text: a number in units, or `unlimited`."""
+"""Amounts of features as text: `1,200`, `$5.00`, `1,200 credits`, or `unlimited`."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
 from tallymark_node.cli import parse
 
+if TYPE_CHECKING:
+    from tallymark import AsyncClient
+
 UNLIMITED: Final = "unlimited"
 
 
-def parse_amount(text: str, decimals: int | None) -> int | None:
-    """Return an amount of a feature as a stored whole number; None for `unlimited`."""
+class InUnit(NamedTuple):
+    """How the amounts of a feature with a unit are written."""
+
+    decimals: int  # of the amounts: those of the metrics plus those of the unit
+    name: str
+
+
+# How a feature's amounts are read and shown. A feature without a unit has only its decimals.
+Measure = InUnit | int | None
+Measures = Mapping[str, Measure]  # by feature
+
+
+def measure_of(decimals: int | None, unit_name: str | None) -> Measure:
+    """Return the measure of amounts that have these decimals."""
+    return InUnit(decimals or 0, unit_name) if unit_name else decimals
+
+
+def decimals_of(measure: Measure) -> int | None:
+    """Return the decimals of a feature's amounts."""
+    return measure.decimals if isinstance(measure, InUnit) else measure
+
+
+def decimals_by_feature(measures: Measures) -> dict[str, int | None]:
+    """Return the decimals of each feature's amounts, which JSON documents need."""
+    return {code: decimals_of(measure) for code, measure in measures.items()}
+
+
+async def unit_names(client: AsyncClient) -> dict[str, str]:
+    """Return by feature the name of its unit; none where the key may not list features, or the server's release has none."""
+    from tallymark import InvalidRequestError, NotAllowedError
+    from tallymark.answers.feature_usage import is_unknown_call
+
+    try:
+        return {one.code: one.unit.name for one in await client.features.list() if one.unit}
+    except NotAllowedError:
+        return {}
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return {}
+        raise
+
+
+def parse_amount(text: str, measure: Measure) -> int | None:
+    """Return an amount of a feature as a stored whole number; None for `unlimited`. A currency's symbol may precede the number."""
+    from tallymark_protocol.values.units import amount_in_words
+
     if text == UNLIMITED:
         return None
+    if isinstance(measure, InUnit):
+        symbol, _, _ = amount_in_words(0, 0, measure.name).partition("0")
+        text = text.removeprefix(symbol)
+    decimals = decimals_of(measure)
     if not decimals and "." in text:
+        cause = "its metrics and its unit" if isinstance(measure, InUnit) else "its metrics"
         raise click.UsageError(
-            f"{text}: amounts of this feature are whole numbers, because its metrics have no decimals"
+            f"{text}: amounts of this feature are whole numbers, because {cause} have no decimals"
         )
     return parse.amount(text, decimals or 0)
 
 
-def amount_text(amount: int | None, decimals: int | None) -> str:
+def amount_text(amount: int | None, measure: Measure) -> str:
     """Return an amount of a feature for people."""
     from tallymark_node import output
+    from tallymark_protocol.values.units import amount_in_words
 
-    return UNLIMITED if amount is None else output.number(amount, decimals or 0)
+    if amount is None:
+        return UNLIMITED
+    if isinstance(measure, InUnit):
+        return amount_in_words(amount, measure.decimals, measure.name)
+    return output.number(amount, measure or 0)

@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node.cli.amounts import amount_text, measure_of, unit_names
 from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, ask, client_command, connected
 from tallymark_node.cli.effects import many
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from tallymark import AdjustmentLine, Bill, FeatureLine, Period, UsageLine
     from tallymark_protocol.periods.zones import ZoneTable
 
@@ -35,15 +38,16 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
     async with connected(options) as client:
         found = [one async for one in client.bills(period, account=account, group_by=by)]
         billing = None if options.as_json else await client.accounts.billing(account)
+        units = await unit_names(client)
     if not found:
         raise InvalidRequestError("no billing month of the account ends in this period")
     for number, one in enumerate(found):
         if options.as_json:
-            output.document(_json(one))
+            output.document(_json(one, units))
             continue
         if number:
             output.line()
-        _show(one, None if billing is None else transitions(billing.time_zone))
+        _show(one, units, None if billing is None else transitions(billing.time_zone))
 
 
 @click.group(short_help="Show, close and export bills; settle adjustments.")
@@ -63,9 +67,10 @@ async def list_bills(options: Options, period: str) -> None:
 
     rows = []
     async with connected(options) as client:
+        units = await unit_names(client) if options.as_json else {}
         async for one in client.bills(period):
             if options.as_json:
-                output.document(_json(one))
+                output.document(_json(one, units))
             else:
                 counts = (len(one.usage) + len(one.features), len(one.adjustments))
                 rows.append((one.account, _span(one.period), _state(one), *map(str, counts)))
@@ -111,12 +116,12 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
     return STATUS_REFUSED if found.unanswered else None
 
 
-def _json(found: Bill) -> object:
+def _json(found: Bill, units: Mapping[str, str]) -> object:
     import msgspec
 
     from tallymark_documents.bills import bill_document
 
-    return msgspec.to_builtins(bill_document(found, lambda _: None))
+    return msgspec.to_builtins(bill_document(found, units.get))
 
 
 def _span(period: Period, zone: ZoneTable | None = None) -> str:
@@ -129,7 +134,7 @@ def _state(found: Bill) -> str:
     return found.state + ", being changed" * found.is_changing
 
 
-def _show(found: Bill, zone: ZoneTable | None) -> None:
+def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None:
     from tallymark_node import output
 
     output.line(
@@ -150,18 +155,24 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
         rows = [row for line in found.usage for row in _usage_rows(line, zone)]
         output.table(("metric", "period", "total", "events"), rows, numbers={2, 3})
     if found.features:
-        rows = [row for line in found.features for row in _feature_rows(found, line, zone)]
+        rows = [
+            row
+            for line in found.features
+            for row in _feature_rows(found, line, units.get(line.feature), zone)
+        ]
         output.table(("feature", "period", "used", "included", "over"), rows, numbers={2, 3, 4})
     for line in found.features:
         if line.over_hard_limit:
-            amount = output.number(line.over_hard_limit, line.decimals)
+            amount = amount_text(line.over_hard_limit, measure_of(line.decimals, units.get(line.feature)))
             output.line(
                 output.printable(
                     f"{amount} of the overage of {line.feature} occurred under a hard limit or in a trial"
                 )
             )
     if found.adjustments:
-        rows = [row for one in found.adjustments for row in _adjustment_rows(one, zone)]
+        rows = [
+            row for one in found.adjustments for row in _adjustment_rows(one, units.get(one.feature), zone)
+        ]
         output.table(("adjustment of", "period", "difference", "cause"), rows, numbers={2})
     if not (found.usage or found.features or found.adjustments):
         output.line("the bill has no usage" if found.plans else "the bill has no lines")
@@ -184,9 +195,10 @@ def _usage_rows(line: UsageLine, zone: ZoneTable | None) -> list[tuple[str, ...]
     return [(name, period, f"{value.total or 0:,}", f"{value.count:,}") for name, period, value in parts]
 
 
-def _feature_rows(found: Bill, line: FeatureLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
-    from tallymark_node import output
-
+def _feature_rows(
+    found: Bill, line: FeatureLine, unit: str | None, zone: ZoneTable | None
+) -> list[tuple[str, ...]]:
+    measure = measure_of(line.decimals, unit)
     months = [(line.feature, line), *((f"  from {one.account}", one) for one in line.accounts)]
     parts = [
         (f"  on {plan.plan}", one)
@@ -200,15 +212,14 @@ def _feature_rows(found: Bill, line: FeatureLine, zone: ZoneTable | None) -> lis
         (
             name,
             _span(one.period, zone),
-            *(output.number(amount, line.decimals) for amount in (one.used, one.included, one.over)),
+            *(amount_text(amount, measure) for amount in (one.used, one.included, one.over)),
         )
         for name, one in months
     ]
 
 
-def _adjustment_rows(one: AdjustmentLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
+def _adjustment_rows(one: AdjustmentLine, unit: str | None, zone: ZoneTable | None) -> list[tuple[str, ...]]:
     from tallymark_node.cli.effects import cause_of
-    from tallymark_protocol.values.scale import in_units
 
     period, cause = _span(one.change.period, zone), cause_of(one)
     if one.plans and not one.feature:
@@ -227,8 +238,16 @@ def _adjustment_rows(one: AdjustmentLine, zone: ZoneTable | None) -> list[tuple[
             for part in line.features
         ]
     return [
-        (f"{label}, {name}", span, f"{in_units(amount, one.decimals):+,}", cause)
+        (f"{label}, {name}", span, _difference(amount, one.decimals, unit), cause)
         for label, span, included, over in parts
         for name, amount in (("included", included), ("over", over))
         if amount
     ]
+
+
+def _difference(amount: int, decimals: int, unit: str | None) -> str:
+    from tallymark_protocol.values.scale import in_units
+
+    if unit is None:
+        return f"{in_units(amount, decimals):+,}"
+    return "+" * (amount > 0) + amount_text(amount, measure_of(decimals, unit))

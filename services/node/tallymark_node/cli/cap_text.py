@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from tallymark_node.cli import parse
-from tallymark_node.cli.amounts import UNLIMITED, amount_text, parse_amount
+from tallymark_node.cli.amounts import UNLIMITED, Measure, amount_text, parse_amount
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -20,7 +20,7 @@ TERMS: Final = (
 _AMOUNTS_SHOWN_MAX: Final = 3  # named values; of more, only their number is shown
 
 
-def parse_cap(text: str, decimals: int | None) -> Cap:
+def parse_cap(text: str, measure: Measure) -> Cap:
     """Read a cap, such as `daily=50/day` or `member=10/5hours,from-first-use,per=member`. Raises InvalidRequestError."""
     from tallymark import Cap, InvalidRequestError
 
@@ -30,12 +30,12 @@ def parse_cap(text: str, decimals: int | None) -> Cap:
     try:
         if not slash:
             raise InvalidRequestError(f"write {METAVAR}, such as daily=50/day")
-        return Cap(code, parse_amount(amount, decimals), every, **_terms(rest, decimals))
+        return Cap(code, parse_amount(amount, measure), every, **_terms(rest, measure))
     except InvalidRequestError as error:
         raise InvalidRequestError(f"{text!s:.100}: {error.message}") from None
 
 
-def _terms(terms: Sequence[str], decimals: int | None) -> dict[str, Any]:
+def _terms(terms: Sequence[str], measure: Measure) -> dict[str, Any]:
     from tallymark import InvalidRequestError
 
     names = [term.partition("=")[0] for term in terms if not term.startswith("alert=")]
@@ -51,7 +51,7 @@ def _terms(terms: Sequence[str], decimals: int | None) -> dict[str, Any]:
             case ["alert", percent]:
                 found["alert_at_percent"].append(parse.whole(percent.removesuffix("%")))
             case [name, amount] if name.startswith("amounts."):
-                found["amounts"][name.removeprefix("amounts.")] = parse_amount(amount, decimals)
+                found["amounts"][name.removeprefix("amounts.")] = parse_amount(amount, measure)
             case [name, value] if name.startswith("where."):
                 found["where"][name.removeprefix("where.")] = value
             case _:
@@ -60,7 +60,7 @@ def _terms(terms: Sequence[str], decimals: int | None) -> dict[str, Any]:
 
 
 def changed_caps(
-    old: Sequence[Cap], given: Iterable[str], removed: Sequence[str], decimals: int | None
+    old: Sequence[Cap], given: Iterable[str], removed: Sequence[str], measure: Measure
 ) -> list[Cap]:
     """Return caps after `--cap` and `--remove-cap`. The caps that neither option names stay.
 
@@ -70,7 +70,7 @@ def changed_caps(
     """
     from tallymark import InvalidRequestError, NotFoundError
 
-    found, new = {cap.code: cap for cap in old}, [parse_cap(text, decimals) for text in given]
+    found, new = {cap.code: cap for cap in old}, [parse_cap(text, measure) for text in given]
     named = [*removed, *(cap.code for cap in new)]
     for code in named:
         if named.count(code) > 1:
@@ -81,15 +81,15 @@ def changed_caps(
     return [*(found | {cap.code: cap for cap in new}).values()]
 
 
-def cap_text(cap: Cap, decimals: int | None) -> str:
+def cap_text(cap: Cap, measure: Measure) -> str:
     """Return a cap's terms for people, without its code."""
     if cap.amount is None and not cap.amounts:
         return UNLIMITED
-    text = amount_text(cap.amount, decimals) + " of overage" * (cap.counts == "overage")
+    text = amount_text(cap.amount, measure) + " of overage" * (cap.counts == "overage")
     text += f" per {cap.every}" + " from the first use" * cap.from_first_use
     text += "" if cap.per is None else f" for each {cap.per}"
     text += "".join(f" where {key}={value}" for key, value in cap.where.items())
-    notes = [f"{value}: {amount_text(amount, decimals)}" for value, amount in cap.amounts.items()]
+    notes = [f"{value}: {amount_text(amount, measure)}" for value, amount in cap.amounts.items()]
     if len(notes) > _AMOUNTS_SHOWN_MAX:
         notes = [f"{len(notes):,} values have other amounts"]
     notes += ["also events without the dimension"] * (cap.if_missing == "share")
@@ -97,6 +97,6 @@ def cap_text(cap: Cap, decimals: int | None) -> str:
     return f"{text} ({', '.join(notes)})" if notes else text
 
 
-def caps_text(caps: Iterable[Cap], decimals: int | None) -> str:
+def caps_text(caps: Iterable[Cap], measure: Measure) -> str:
     """Return several caps in one line."""
-    return ", ".join(f"cap {cap.code}: {cap_text(cap, decimals)}" for cap in caps)
+    return ", ".join(f"cap {cap.code}: {cap_text(cap, measure)}" for cap in caps)

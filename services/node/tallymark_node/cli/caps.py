@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from tallymark_node.cli.allowances import decimals_of, feature_decimals
-from tallymark_node.cli.amounts import amount_text
+from tallymark_node.cli.allowances import feature_measures, measure_in
+from tallymark_node.cli.amounts import Measure, Measures, amount_text, decimals_of
 from tallymark_node.cli.cap_text import METAVAR, TERMS, cap_text, parse_cap
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
 
 if TYPE_CHECKING:
     import datetime as dt
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from tallymark import AsyncClient, CapState, CapUsage
 
@@ -52,8 +52,8 @@ async def list_(
     """List the caps that hold for ACCOUNT, for FEATURE or for all features, with what is used and left."""
     async with connected(options) as client:
         found = await client.caps.list(account, feature, value=value, limit=limit)
-        decimals = await feature_decimals(client)
-    _report(options, found, decimals, is_one_value=value is not None)
+        measures = await feature_measures(client)
+    _report(options, found, measures, is_one_value=value is not None)
 
 
 @caps.command(
@@ -76,10 +76,10 @@ async def set_(
 ) -> None:
     """Give an account a cap, and show its caps of the feature."""
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
-        wanted = parse_cap(cap, decimals_of(feature, decimals))
+        measures = await feature_measures(client)
+        wanted = parse_cap(cap, measure_in(feature, measures))
         found = await client.caps.set(account, feature, wanted, expires_at=expires, by_customer=by_customer)
-    _report(options, found, decimals)
+    _report(options, found, measures)
 
 
 @caps.command(short_help="Remove one of an account's own caps.")
@@ -97,23 +97,23 @@ async def remove(
     """Remove ACCOUNT's own cap CODE, and show the caps that remain. A feature's or a plan's cap with this code holds again."""
     async with connected(options) as client:
         found = await client.caps.remove(account, feature, code, by_customer=by_customer, temporary=temporary)
-        decimals = await feature_decimals(client)
-    _report(options, found, decimals)
+        measures = await feature_measures(client)
+    _report(options, found, measures)
 
 
 def _report(
     options: Options,
     found: Sequence[CapState],
-    decimals: Mapping[str, int | None],
+    measures: Measures,
     *,
     is_one_value: bool = False,
 ) -> None:
     from tallymark_node import output
 
     if options.as_json:
-        output.document(caps_json(found, decimals))
+        output.document(caps_json(found, measures))
     elif found:
-        show_caps(found, decimals, is_one_value=is_one_value)
+        show_caps(found, measures, is_one_value=is_one_value)
     else:
         output.line("the account has no caps; set one with `tallymark caps set`")
 
@@ -131,18 +131,18 @@ async def known_caps(client: AsyncClient, account: int | str, feature: str | Non
         raise
 
 
-def caps_json(found: Sequence[CapState], decimals: Mapping[str, int | None]) -> list[Any]:
+def caps_json(found: Sequence[CapState], measures: Measures) -> list[Any]:
     """Return caps with their usage as the HTTP API has them."""
     import msgspec
 
     from tallymark_documents.caps import cap_state_document
 
-    return [msgspec.to_builtins(cap_state_document(one, decimals.get(one.feature))) for one in found]
+    return [
+        msgspec.to_builtins(cap_state_document(one, decimals_of(measures.get(one.feature)))) for one in found
+    ]
 
 
-def show_caps(
-    found: Sequence[CapState], decimals: Mapping[str, int | None], *, is_one_value: bool = False
-) -> None:
+def show_caps(found: Sequence[CapState], measures: Measures, *, is_one_value: bool = False) -> None:
     """Show the terms of each cap, and then a table with a row for each count."""
     from tallymark_node import output
 
@@ -150,27 +150,27 @@ def show_caps(
         return
     rows = []
     for one in found:
-        places = decimals.get(one.feature)
+        measure = measures.get(one.feature)
         name = one.cap.code + " (customer)" * (one.source == "customer")
         until = "" if one.expires_at is None else f" until {_moment(one.expires_at)} UTC"
-        terms = f"{one.feature}, cap {one.cap.code}: {cap_text(one.cap, places)}; the {one.source}'s{until}"
+        terms = f"{one.feature}, cap {one.cap.code}: {cap_text(one.cap, measure)}; the {one.source}'s{until}"
         if one.value_count > len(one.values) and not is_one_value:
             terms += f"; {len(one.values):,} of {one.value_count:,} values are listed"
         output.line(output.printable(terms))
         if one.cap.per is None:
-            rows.append((one.feature, name, "", *_cells(one, places)))
-        rows += [(one.feature, name, usage.value or "", *_cells(usage, places)) for usage in one.values]
+            rows.append((one.feature, name, "", *_cells(one, measure)))
+        rows += [(one.feature, name, usage.value or "", *_cells(usage, measure)) for usage in one.values]
         if one.cap.per is not None and one.used + one.held and not is_one_value:
-            rows.append((one.feature, name, f"(no {one.cap.per})", *_cells(one, places)))
+            rows.append((one.feature, name, f"(no {one.cap.per})", *_cells(one, measure)))
     if rows:
         columns = ("feature", "cap", "value", "amount", "used", "reserved", "left", "resets (UTC)")
         output.table(columns, rows, numbers={3, 4, 5, 6})
 
 
-def _cells(usage: CapUsage, decimals: int | None) -> list[str]:
+def _cells(usage: CapUsage, measure: Measure) -> list[str]:
     amounts = (usage.amount, usage.used, usage.held, usage.left)
     resets = "" if usage.resets_at is None else _moment(usage.resets_at)
-    return [*(amount_text(amount, decimals) for amount in amounts), resets]
+    return [*(amount_text(amount, measure) for amount in amounts), resets]
 
 
 def _moment(instant: dt.datetime) -> str:

@@ -12,7 +12,7 @@ import functools
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -362,15 +362,26 @@ class Units:
     Args:
         schemas: the metrics.
         scaled: whether all values have six decimals, as the option --scaled says.
+        names: by feature the name of its unit, in which its overage and its alerts are shown.
     """
 
-    def __init__(self, schemas: Iterable[MetricSchema], *, scaled: bool) -> None:
+    def __init__(
+        self, schemas: Iterable[MetricSchema], *, scaled: bool, names: Mapping[str, str] | None = None
+    ) -> None:
         self._scaled = scaled
+        self._names = {} if scaled or names is None else names
         self._decimals = {schema.code: schema.places or 0 for schema in schemas}
 
     def of(self, code: str) -> int:
         """Return the decimals of a metric; 0 for whole numbers, and for a metric that was deleted."""
         return SCALED_DECIMALS if self._scaled else self._decimals.get(code, 0)
+
+    def name_of(self, code: str) -> str | None:
+        """Return the name of the unit of a metric that holds a feature's amounts."""
+        from tallymark_protocol.metric_kinds import OF_FEATURES, kind_of
+
+        kind = kind_of(code)
+        return self._names.get(kind.name_in(code)) if kind in OF_FEATURES else None
 
 
 def counts_what(schema: MetricSchema) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tallymark_node.cli.amounts import amount_text, measure_of, unit_names
 from tallymark_node.cli.common import Units, clocks
 from tallymark_protocol.metric_kinds import PLANS_CODE
 
@@ -50,7 +51,8 @@ class EffectShown(NamedTuple):
         """Read the units and zones of all metrics."""
         schemas = await client.metrics.list()
         totals = {schema.code: schema.total_decimals for schema in schemas}
-        return cls(Units(schemas, scaled=False), totals, await clocks(client, schemas))
+        units = Units(schemas, scaled=False, names=await unit_names(client))
+        return cls(units, totals, await clocks(client, schemas))
 
     def preview(self, effect: CorrectionEffect) -> None:
         """Print which events a correction would cover, and which totals would change."""
@@ -163,8 +165,9 @@ class EffectShown(NamedTuple):
         from tallymark_node import output
 
         code = change.metric_code
+        measure = measure_of(self.totals.get(code, 0), self.units.name_of(code))
         before, after, difference = (
-            output.number(total, self.totals.get(code, 0))
+            output.NOTHING if total is None else amount_text(total, measure)
             for total in (change.before, change.after, change.difference)
         )
         period = output.span(change.period.start_ns, change.period.end_ns, self.zones.get(code))

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli.allowances import feature_decimals
-from tallymark_node.cli.amounts import UNLIMITED
+from tallymark_node.cli.allowances import feature_measures
+from tallymark_node.cli.amounts import amount_text
 from tallymark_node.cli.caps import caps_json, known_caps, show_caps
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 from tallymark_node.cli.feature_usage import known_refusals, refusals_json, show_months, show_refusals
@@ -43,11 +43,11 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         await _show_all(options, account)
         return 0
     async with connected(options) as client:
-        by_feature = await feature_decimals(client)
-        decimals = by_feature.get(feature) or 0
+        measures = await feature_measures(client)
+        measure = measures.get(feature)
         if period is not None:
             show_months(
-                await client.feature_usage(account, feature, period), decimals, as_json=options.as_json
+                await client.feature_usage(account, feature, period), measure, as_json=options.as_json
             )
             return 0
         found = await client.entitlement(account, feature)
@@ -56,12 +56,12 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         caps = await known_caps(client, account, feature)
     resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
     if options.as_json:
-        of_caps = {"caps": caps_json(caps, by_feature)} if caps else {}
+        of_caps = {"caps": caps_json(caps, measures)} if caps else {}
         output.document({**_json(found), **of_caps, **refusals_json(refusals)})
         return 0 if found.allowed else 1
 
     def shown(amount: int | None) -> str:
-        return UNLIMITED if amount is None else output.number(amount, decimals)
+        return amount_text(amount, measure)
 
     output.facts(
         [
@@ -89,8 +89,8 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
             rest = found.left + found.held - sum(one.left or 0 for one in grants)
             rows += [("plans or the default allowance", "", shown(rest), "", "")] if rest > 0 else []
         output.table(("grant", "amount", "left", "since", "until"), rows)
-    show_caps(caps, by_feature)
-    show_refusals(refusals, decimals)
+    show_caps(caps, measures)
+    show_refusals(refusals, measure)
     return 0 if found.allowed else 1
 
 
@@ -112,20 +112,20 @@ async def _show_all(options: Options, account: int | str) -> None:
     from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
+        measures = await feature_measures(client)
         found, subscriptions = await client.entitlements(account), await client.subscriptions(account)
         caps = await known_caps(client, account, None)
     if options.as_json:
         output.document(
             {
                 "entitlements": {code: _json(one) for code, one in found.items()},
-                "subscriptions": subscriptions_json(subscriptions, decimals),
-                **({"caps": caps_json(caps, decimals)} if caps else {}),
+                "subscriptions": subscriptions_json(subscriptions, measures),
+                **({"caps": caps_json(caps, measures)} if caps else {}),
             }
         )
         return
     if subscriptions:
-        show_subscriptions(subscriptions, decimals)
+        show_subscriptions(subscriptions, measures)
         output.line()
     if not found:
         output.line("there are no features yet; create one with `tallymark features create CODE`")
@@ -134,10 +134,7 @@ async def _show_all(options: Options, account: int | str) -> None:
         (
             code,
             "yes" if one.allowed else "no",
-            *(
-                UNLIMITED if amount is None else output.number(amount, decimals.get(code) or 0)
-                for amount in (one.left, one.used, one.overage)
-            ),
+            *(amount_text(amount, measures.get(code)) for amount in (one.left, one.used, one.overage)),
             one.limit,
             "not scheduled" if one.resets_at is None else output.moment(to_ns(one.resets_at)),
         )
@@ -146,4 +143,4 @@ async def _show_all(options: Options, account: int | str) -> None:
     output.table(
         ("feature", "allowed", "left", "used", "overage", "limit", "resets"), rows, numbers={2, 3, 4}
     )
-    show_caps(caps, decimals)
+    show_caps(caps, measures)

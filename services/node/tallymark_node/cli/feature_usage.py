@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from tallymark_node.cli.amounts import Measure, amount_text
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tallymark import AsyncClient, FeatureUsage, Refusals
 
 
-def show_months(months: Sequence[FeatureUsage], decimals: int, *, as_json: bool) -> None:
+def show_months(months: Sequence[FeatureUsage], measure: Measure, *, as_json: bool) -> None:
     """Show what was used, included and over in some months."""
     from tallymark_node import output
 
@@ -29,7 +31,7 @@ def show_months(months: Sequence[FeatureUsage], decimals: int, *, as_json: bool)
             (
                 output.moment(month.period.start_ns),
                 output.moment(month.period.end_ns),
-                *(output.number(amount, decimals) for amount in (month.used, month.included, month.over)),
+                *(amount_text(amount, measure) for amount in (month.used, month.included, month.over)),
             )
             for month in months
         ]
@@ -77,7 +79,7 @@ def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
     }
 
 
-def show_refusals(refusals: Refusals | None, decimals: int) -> None:
+def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
     """Show an account's last refusals, if it has any."""
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
@@ -92,7 +94,7 @@ def show_refusals(refusals: Refusals | None, decimals: int) -> None:
             output.moment(to_ns(one.at)),
             ("reservation" if one.is_reservation else "take")
             + (f", by the cap {one.cap}" if one.cap else ""),
-            *(output.number(amount, decimals) for amount in (one.amount, one.left, one.over)),
+            *(amount_text(amount, measure) for amount in (one.amount, one.left, one.over)),
         )
         for one in refusals.last
     ]

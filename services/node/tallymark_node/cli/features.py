@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli import cap_text, parse
-from tallymark_node.cli.allowances import EVERY, allowance_text, feature_decimals, limit_terms
-from tallymark_node.cli.amounts import parse_amount
+from tallymark_node.cli import cap_text, parse, rate_text
+from tallymark_node.cli.allowances import EVERY, allowance_text, feature_measures, limit_terms
+from tallymark_node.cli.amounts import Measure, amount_text, measure_of, parse_amount
 from tallymark_node.cli.common import Options, client_command, confirm, connected
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
-    from tallymark import AsyncClient, Cap, Draw, Feature, Plan
+    from tallymark import AsyncClient, Draw, Feature, Plan, Unit
 
 
 @click.group(short_help="Define the features that accounts may use.")
@@ -38,6 +38,12 @@ _DEFINITION = (
         metavar="METRIC/DIMENSION/VALUE=RATE",
         help="Rate for the events of a --draw metric that have this dimension value, such as "
         "tokens/model/large=12; repeatable.",
+    ),
+    click.option(
+        "--unit",
+        metavar="NAME[/DECIMALS]",
+        help="Unit of the feature's amounts: a currency, such as USD/9, or a word, such as credits. DECIMALS are those of "
+        "the rates, and can't change: with USD/9, a RATE of 2500 is $0.0000025, and an AMOUNT of 5 or '$5' is $5.00.",
     ),
     click.option(
         "--default",
@@ -85,6 +91,7 @@ async def _defined(
     code: str,
     draws: tuple[str, ...],
     prices: tuple[str, ...],
+    unit: str | None,
     default: str | None,
     overage: str | None,
     alerts: tuple[str, ...],
@@ -92,21 +99,23 @@ async def _defined(
     description: str,
     caps: tuple[str, ...],
     removed_caps: tuple[str, ...] = (),
-    old_caps: Sequence[Cap] = (),
+    before: Feature | None = None,
 ) -> Feature:
-    """Return the feature that a command's arguments define."""
+    """Return the feature that a command's arguments define. It keeps the unit and the caps of `before` that they don't name."""
     from tallymark import Allowance, Feature
+    from tallymark_protocol.definitions.features import amount_decimals
 
     drawn = _draws(draws, prices)
     named = {draw.metric for draw in drawn}
     schemas = [schema for schema in await client.metrics.list() if schema.code in named]
-    decimals = next((schema.places for schema in schemas if schema.aggregation.has_values), None)
+    new_unit = _unit(unit, before.unit if before else None)
+    measure = measure_of(amount_decimals(schemas, new_unit), new_unit.name if new_unit else None)
     allowance = None
     if default is not None:
         amount, _, every = default.partition("/")
         if every and every not in EVERY:
             raise click.UsageError(f"--default: {every!r} is not one of {', '.join(EVERY)}")
-        allowance = Allowance(parse_amount(amount, decimals), every or None, **limit_terms(overage, decimals))  # type: ignore[arg-type]
+        allowance = Allowance(parse_amount(amount, measure), every or None, **limit_terms(overage, measure))  # type: ignore[arg-type]
     elif overage is not None:
         raise click.UsageError("--overage requires --default: grants set their own overage")
     return Feature(
@@ -118,9 +127,26 @@ async def _defined(
         alert_at_percent=[
             _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in alerts if mark.endswith("%")
         ],
-        alert_below=[parse_amount(mark, decimals) or 0 for mark in alerts if not mark.endswith("%")],
-        caps=cap_text.changed_caps(old_caps, caps, removed_caps, decimals),
+        alert_below=[parse_amount(mark, measure) or 0 for mark in alerts if not mark.endswith("%")],
+        caps=cap_text.changed_caps(before.caps if before else [], caps, removed_caps, measure),
+        unit=new_unit,
     )
+
+
+def _unit(text: str | None, old: Unit | None) -> Unit | None:
+    """Return the unit that --unit means. A name alone keeps the decimals of the old unit."""
+    from tallymark import Unit
+    from tallymark_protocol.limits import DECIMALS_MAX
+
+    if text is None:
+        return old
+    name, slash, digits = text.rpartition("/")
+    if not slash:
+        return Unit(text, old.decimals if old else 0) if text else None
+    decimals = _rate(digits, f"--unit {text}")
+    if not 0 <= decimals <= DECIMALS_MAX:
+        raise click.UsageError(f"--unit {text}: the decimals must be 0 to {DECIMALS_MAX}")
+    return Unit(name, decimals)
 
 
 def _report(options: Options, feature: Feature, text: str) -> None:
@@ -163,23 +189,27 @@ async def create(options: Options, **definition: Any) -> None:
 async def update(options: Options, **definition: Any) -> None:
     """Replace the whole definition of the feature CODE. The change applies to new events, and existing grants stay.
 
-    The feature keeps its caps, unless --cap replaces one with the same code or --remove-cap names it.
+    The feature keeps its caps, unless --cap replaces one with the same code or --remove-cap names it. It keeps
+    its unit, unless --unit renames it, or --unit '' removes a unit without decimals.
     """
     async with connected(options) as client:
         before = await client.features.get(definition["code"])
-        feature = await client.features.update(await _defined(client, **definition, old_caps=before.caps))
+        feature = await client.features.update(await _defined(client, **definition, before=before))
     _report(options, feature, f"updated feature {feature.code}")
 
 
 @features.command("list")
+@click.option(
+    "--rates", "shows_rates", is_flag=True, help="Also list every rate, with the price that it means."
+)
 @client_command
-async def list_(options: Options) -> None:
+async def list_(options: Options, shows_rates: bool) -> None:
     """List all features."""
     from tallymark_node import output
 
     async with connected(options) as client:
         found = await client.features.list()
-        decimals = await feature_decimals(client)
+        measures = await feature_measures(client)
         default_plan = None if options.as_json else await _default_plan(client)
     if options.as_json:
         output.document([_feature_json(feature) for feature in found])
@@ -191,9 +221,9 @@ async def list_(options: Options) -> None:
             [
                 (
                     feature.code,
-                    "; ".join(map(_draw_text, feature.draws)),
-                    _default(feature, default_plan, decimals.get(feature.code)),
-                    _alert_thresholds(feature, decimals.get(feature.code)),
+                    rate_text.draws_text(feature),
+                    _default(feature, default_plan, measures.get(feature.code)),
+                    _alert_thresholds(feature, measures.get(feature.code)),
                     feature.time_zone,
                     feature.description,
                 )
@@ -202,8 +232,28 @@ async def list_(options: Options) -> None:
         )
         for feature in found:
             for cap in feature.caps:
-                terms = cap_text.cap_text(cap, decimals.get(feature.code))
+                terms = cap_text.cap_text(cap, measures.get(feature.code))
                 output.line(output.printable(f"{feature.code}, cap {cap.code}: {terms}"))
+        _show_rates(found, shows_all=shows_rates)
+
+
+def _show_rates(found: list[Feature], *, shows_all: bool) -> None:
+    """Show a table of all rates, or a line for each draw of the features that have a unit."""
+    from tallymark_node import output
+
+    draws = [(feature, draw) for feature in found for draw in feature.draws]
+    if shows_all and draws:
+        rows = [
+            (one.code, draw.metric, *row)
+            for one, draw in draws
+            for row in rate_text.rate_rows(draw, one.unit)
+        ]
+        output.line()
+        output.table(("feature", "metric", "events", "rate", "price"), rows, numbers={3, 4})
+        return
+    for feature, draw in draws:
+        if feature.unit is not None:
+            output.line(output.printable(f"{feature.code}, {rate_text.prices_text(draw, feature.unit)}"))
 
 
 @features.command()
@@ -264,13 +314,6 @@ def _rate(text: str, option: str) -> int:
         raise InvalidRequestError(f"{option}: {error.message}") from None
 
 
-def _draw_text(draw: Draw) -> str:
-    if draw.by is None:
-        return draw.metric if draw.rate == 1 else f"{draw.metric} x {draw.rate}"
-    rates = "".join(f"{value} x {rate}, " for value, rate in draw.rates.items())
-    return f"{draw.metric} by {draw.by} ({rates}others x {draw.otherwise})"
-
-
 async def _default_plan(client: AsyncClient) -> Plan | None:
     """Return the default plan; None also if the server's release has no plans."""
     from tallymark import InvalidRequestError
@@ -284,16 +327,14 @@ async def _default_plan(client: AsyncClient) -> Plan | None:
         raise
 
 
-def _default(feature: Feature, plan: Plan | None, decimals: int | None) -> str:
+def _default(feature: Feature, plan: Plan | None, measure: Measure) -> str:
     if plan is None or feature.code not in plan.features:
-        return allowance_text(feature.default, decimals)
-    return f"{allowance_text(plan.features[feature.code], decimals)} (plan {plan.code})"
+        return allowance_text(feature.default, measure)
+    return f"{allowance_text(plan.features[feature.code], measure)} (plan {plan.code})"
 
 
-def _alert_thresholds(feature: Feature, decimals: int | None) -> str:
-    from tallymark_node import output
-
-    below = [f"below {output.number(mark, decimals or 0)}" for mark in feature.alert_below]
+def _alert_thresholds(feature: Feature, measure: Measure) -> str:
+    below = [f"below {amount_text(mark, measure)}" for mark in feature.alert_below]
     return "; ".join([*(f"{mark}%" for mark in feature.alert_at_percent), *below])
 
 

@@ -11,8 +11,8 @@ from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command,
 if TYPE_CHECKING:
     from tallymark import AsyncClient, GrantState
     from tallymark_protocol.model import EventId
-from tallymark_node.cli.allowances import EVERY, feature_decimals, limit_terms
-from tallymark_node.cli.amounts import UNLIMITED, parse_amount
+from tallymark_node.cli.allowances import EVERY, feature_measures, limit_terms
+from tallymark_node.cli.amounts import UNLIMITED, InUnit, Measure, amount_text, decimals_of, parse_amount
 
 
 @click.command(short_help="Grant an account an amount of a feature.")
@@ -47,25 +47,27 @@ async def grant(
     expires: int | None,
     overage: str | None,
 ) -> None:
-    """Grant ACCOUNT an AMOUNT of FEATURE. AMOUNT is a number, or `unlimited`."""
+    """Grant ACCOUNT an AMOUNT of FEATURE. AMOUNT is a number, such as 1000 or '$5' in quotes, or `unlimited`."""
     from tallymark_node import output
 
     async with connected(options) as client:
-        decimals = (await feature_decimals(client)).get(feature)
+        measure = (await feature_measures(client)).get(feature)
+        stored = parse_amount(amount, measure)
         made = await client.grant(
             account,
             feature,
-            parse_amount(amount, decimals),
+            stored,
             id=grant_id,
             every=every,
             starts_at=starts,
             expires_at=expires,
-            **limit_terms(overage, decimals),
+            **limit_terms(overage, measure),
         )
     if options.as_json:
         output.document({"granted": made})
     else:
-        output.line(f"granted {amount} of {feature}" if made else "the account already has this grant")
+        shown = amount_text(stored, measure) if isinstance(measure, InUnit) else amount
+        output.line(f"granted {shown} of {feature}" if made else "the account already has this grant")
 
 
 @click.command("list", short_help="List an account's grants.")
@@ -78,16 +80,16 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
     from tallymark_node import output
 
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
+        measures = await feature_measures(client)
         found = [
-            (code, grant_document(one, decimals.get(code)))
-            for code in ([feature] if feature else decimals)
+            (code, one, grant_document(one, decimals_of(measures.get(code))))
+            for code in ([feature] if feature else measures)
             for one in await client.grants(account, code)
         ]
     if options.as_json:
         import msgspec
 
-        output.document([{"feature": code, **msgspec.to_builtins(one)} for code, one in found])
+        output.document([{"feature": code, **msgspec.to_builtins(one)} for code, _, one in found])
     elif not found:
         output.line("the account has no grants; create one with `tallymark grants create`")
     else:
@@ -97,16 +99,21 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
                 (
                     code,
                     str(one.id),
-                    one.amount or UNLIMITED,
+                    _cell(state.amount, one.amount, measures.get(code)),
                     one.every or "once",
                     one.limit,
-                    one.left or UNLIMITED,
+                    _cell(state.left, one.left, measures.get(code)),
                     (one.starts_at or "")[:19],
                     (one.expires_at or "never")[:19],
                 )
-                for code, one in found
+                for code, state, one in found
             ],
         )
+
+
+def _cell(amount: int | None, in_document: str | None, measure: Measure) -> str:
+    """Return an amount in its unit; without a unit, as the JSON document has it."""
+    return amount_text(amount, measure) if isinstance(measure, InUnit) else in_document or UNLIMITED
 
 
 @click.command(short_help="Change a grant's amount, overage or expiry.")
@@ -136,10 +143,10 @@ async def change(
     if (hard and overage is not None) or (never_expires and expires is not None):
         raise click.UsageError("--hard excludes --overage, and --never-expires excludes --expires")
     async with connected(options) as client:
-        decimals = (await feature_decimals(client)).get(feature)
-        terms: dict[str, Any] = {"limit": "hard"} if hard else limit_terms(overage, decimals)
+        measure = (await feature_measures(client)).get(feature)
+        terms: dict[str, Any] = {"limit": "hard"} if hard else limit_terms(overage, measure)
         if amount is not None:
-            terms["amount"] = parse_amount(amount, decimals)
+            terms["amount"] = parse_amount(amount, measure)
         if never_expires or expires is not None:
             terms["expires_at"] = expires
         if not terms:

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node.cli.allowances import feature_measures
+from tallymark_node.cli.amounts import Measures, amount_text, decimals_of
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Join
@@ -49,12 +50,12 @@ async def joins(options: Options) -> None:
 
     async with connected(options) as client:
         found = await client.accounts.joins()
-        decimals = await _decimals(client) if found else {}
+        measures = await feature_measures(client) if found else {}
     if options.as_json:
-        output.document([_document(one, decimals) for one in found])
+        output.document([_document(one, measures) for one in found])
     elif found:
         rows = [
-            (one.account, one.into, one.changed_at.strftime("%Y-%m-%d %H:%M:%S"), _credits(one, decimals))
+            (one.account, one.into, one.changed_at.strftime("%Y-%m-%d %H:%M:%S"), _credits(one, measures))
             for one in found
         ]
         output.table(("account", "joined into", "since (UTC)", "credits moved"), rows)
@@ -65,44 +66,32 @@ async def joins(options: Options) -> None:
 async def _show(options: Options, client: AsyncClient, found: Join) -> None:
     from tallymark_node import output
 
-    decimals = await _decimals(client) if found.credits else {}
+    measures = await feature_measures(client) if found.credits else {}
     if options.as_json:
-        output.document(_document(found, decimals))
+        output.document(_document(found, measures))
         return
     account, into = output.printable(found.account), output.printable(found.into)
     if found.is_joined:
         output.line(f"the usage of {account} counts for {into}, in all periods that weren't sealed")
     else:
         output.line(f"the usage of {account} no longer counts for {into}, except in periods that were sealed")
-    output.line(f"credits moved to {into if found.is_joined else account}: {_credits(found, decimals)}")
+    output.line(f"credits moved to {into if found.is_joined else account}: {_credits(found, measures)}")
 
 
-async def _decimals(client: AsyncClient) -> dict[str, int]:
-    """Return the decimals of the features' amounts."""
-    return {
-        MetricKind.GRANTS.name_in(schema.code): schema.decimals or 0
-        for schema in await client.metrics.list()
-        if kind_of(schema.code) is MetricKind.GRANTS
-    }
-
-
-def _credits(found: Join, decimals: dict[str, int]) -> str:
-    from tallymark_node import output
-
+def _credits(found: Join, measures: Measures) -> str:
     if found.credits is None:
         return "not yet: see `tallymark operations --running`"
-    moved = [
-        f"{output.number(amount, decimals.get(code, 0))} of {code}" for code, amount in found.credits.items()
-    ]
+    moved = [f"{amount_text(amount, measures.get(code))} of {code}" for code, amount in found.credits.items()]
     return ", ".join(moved) or "none"
 
 
-def _document(found: Join, decimals: dict[str, int]) -> dict[str, Any]:
+def _document(found: Join, measures: Measures) -> dict[str, Any]:
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
 
     moved = {
-        code: output.plain(amount, decimals.get(code, 0)) for code, amount in (found.credits or {}).items()
+        code: output.plain(amount, decimals_of(measures.get(code)) or 0)
+        for code, amount in (found.credits or {}).items()
     }
     return {
         "account": found.account,

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli import allowances, cap_text
-from tallymark_node.cli.allowances import allowance_text, allowances_text, feature_decimals
+from tallymark_node.cli.allowances import allowance_text, allowances_text, feature_measures
+from tallymark_node.cli.amounts import Measures, decimals_by_feature
 from tallymark_node.cli.common import Options, client_command, confirm, connected
 from tallymark_node.cli.effects import many, migration_advice
 from tallymark_node.cli.subscriptions import show_subscriptions
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from tallymark import Allowance, Migration, Plan
-    from tallymark_documents.plans import Decimals
 
 
 @click.group(short_help="Define plans, and migrate their subscribers.")
@@ -80,7 +80,7 @@ def _with_definition(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _defined(
-    decimals: Decimals,
+    measures: Measures,
     before: Mapping[str, Allowance],
     features: tuple[str, ...],
     stripe_prices: tuple[str, ...],
@@ -93,12 +93,12 @@ def _defined(
 
     from tallymark import Plan
 
-    included = allowances.parse_allowances(features, decimals)
+    included = allowances.parse_allowances(features, measures)
     given, removed = _by_feature("--cap", caps), _by_feature("--remove-cap", removed_caps)
     for code in dict.fromkeys([*before, *given, *removed]):
         old = before[code].caps if code in before else []
-        places = allowances.decimals_of(code, decimals)
-        new = cap_text.changed_caps(old, given.get(code, []), removed.get(code, []), places)
+        measure = allowances.measure_in(code, measures)
+        new = cap_text.changed_caps(old, given.get(code, []), removed.get(code, []), measure)
         if code in included:
             included[code] = replace(included[code], caps=new)
         elif new:
@@ -119,19 +119,19 @@ def _by_feature(option: str, items: tuple[str, ...]) -> dict[str, list[str]]:
     return found
 
 
-def _json(plan: Plan, decimals: Decimals) -> Any:
+def _json(plan: Plan, measures: Measures) -> Any:
     import msgspec
 
     from tallymark_documents.plans import plan_document
 
-    return msgspec.to_builtins(plan_document(plan, decimals))
+    return msgspec.to_builtins(plan_document(plan, decimals_by_feature(measures)))
 
 
-def _report(options: Options, plan: Plan, decimals: Decimals, text: str) -> None:
+def _report(options: Options, plan: Plan, measures: Measures, text: str) -> None:
     from tallymark_node import output
 
     if options.as_json:
-        output.document(_json(plan, decimals))
+        output.document(_json(plan, measures))
     else:
         output.line(text)
 
@@ -144,8 +144,8 @@ async def create(options: Options, term: str | None, **definition: Any) -> None:
     from tallymark import AlreadyExistsError
 
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
-        plan = _defined(decimals, {}, term=term or "month", **definition)
+        measures = await feature_measures(client)
+        plan = _defined(measures, {}, term=term or "month", **definition)
         try:
             plan, text = await client.plans.create(plan), f"created plan {plan.code}"
         except AlreadyExistsError as error:
@@ -153,7 +153,7 @@ async def create(options: Options, term: str | None, **definition: Any) -> None:
                 raise
             plan = await client.plans.get(plan.code)
             text = f"plan {plan.code} already exists with the same definition"
-    _report(options, plan, decimals, text)
+    _report(options, plan, measures, text)
 
 
 @plans.command(short_help="Replace a plan's definition with a new version.")
@@ -169,10 +169,10 @@ async def update(options: Options, term: str | None, **definition: Any) -> None:
     The plan keeps its term without --term, and its caps, unless --cap replaces one with the same code or --remove-cap names it.
     """
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
+        measures = await feature_measures(client)
         before = await client.plans.get(definition["code"])
         plan = await client.plans.update(
-            _defined(decimals, before.features, term=term or before.term, **definition)
+            _defined(measures, before.features, term=term or before.term, **definition)
         )
         counts = (await client.plans.subscriber_counts()).get(plan.code, {})
     text = f"updated plan {plan.code} to version {plan.version}"
@@ -180,7 +180,7 @@ async def update(options: Options, term: str | None, **definition: Any) -> None:
         text = f"plan {plan.code} is unchanged, at version {plan.version}"
     if behind := sum(count for version, count in counts.items() if version < plan.version):
         text += f"; {migration_advice(plan.code, behind)}"
-    _report(options, plan, decimals, text)
+    _report(options, plan, measures, text)
 
 
 def _kind(plan: Plan) -> str:
@@ -199,11 +199,11 @@ async def list_(options: Options) -> None:
     from tallymark_node import output
 
     async with connected(options) as client:
-        found, decimals = await client.plans.list(), await feature_decimals(client)
+        found, measures = await client.plans.list(), await feature_measures(client)
         counts = await client.plans.subscriber_counts()
     if options.as_json:
         output.document(
-            [{**_json(plan, decimals), "subscribers": counts.get(plan.code, {})} for plan in found]
+            [{**_json(plan, measures), "subscribers": counts.get(plan.code, {})} for plan in found]
         )
     elif not found:
         output.line("there are no plans yet; create one with `tallymark plans create CODE`")
@@ -213,7 +213,7 @@ async def list_(options: Options) -> None:
                 plan.code,
                 str(plan.version),
                 _kind(plan),
-                allowances_text(plan.features, decimals),
+                allowances_text(plan.features, measures),
                 f"{sum(counts.get(plan.code, {}).values()):,}",
             )
             for plan in found
@@ -230,11 +230,11 @@ async def show(options: Options, code: str, version: int | None) -> None:
     from tallymark_node import output
 
     async with connected(options) as client:
-        plan, decimals = await client.plans.get(code, version=version), await feature_decimals(client)
+        plan, measures = await client.plans.get(code, version=version), await feature_measures(client)
         versions = await client.plans.versions(code)
         counts = (await client.plans.subscriber_counts()).get(code, {})
     if options.as_json:
-        output.document({**_json(plan, decimals), "subscribers": counts})
+        output.document({**_json(plan, measures), "subscribers": counts})
         return
     facts = [
         ("plan", f"{plan.code}, version {plan.version}"),
@@ -244,14 +244,14 @@ async def show(options: Options, code: str, version: int | None) -> None:
         ("Stripe prices", ", ".join(plan.stripe_prices)),
         ("valid for", many(plan.valid_days, "day") if plan.valid_days else ""),
         *(
-            (f"feature {name}", allowance_text(one, decimals.get(name)))
+            (f"feature {name}", allowance_text(one, measures.get(name)))
             for name, one in plan.features.items()
         ),
     ]
     output.facts(fact for fact in facts if fact[1])
     output.line()
     rows = [
-        (str(one.version), allowances_text(one.features, decimals), f"{counts.get(one.version, 0):,}")
+        (str(one.version), allowances_text(one.features, measures), f"{counts.get(one.version, 0):,}")
         for one in versions
     ]
     output.table(("version", "includes", "subscribers"), rows, numbers={0, 2})
@@ -298,19 +298,19 @@ async def subscribers(options: Options, code: str | None, limit: int | None) -> 
     async with connected(options) as client:
         if code is not None:
             await client.plans.get(code)
-        decimals = await feature_decimals(client)
+        measures = await feature_measures(client)
         async for one in client.plans.subscribers(code):
             count += 1
             if limit is not None and count > limit:
                 break
             if options.as_json:
-                listed.add(msgspec.to_builtins(subscription_document(one, decimals)))
+                listed.add(msgspec.to_builtins(subscription_document(one, decimals_by_feature(measures))))
             else:
                 rows.append(one)
     if options.as_json:
         listed.end()
     elif rows:
-        show_subscriptions(sorted(rows, key=lambda one: one.account), decimals, with_accounts=True)
+        show_subscriptions(sorted(rows, key=lambda one: one.account), measures, with_accounts=True)
     else:
         output.line("there are no subscribers")
     if limit is not None and count > limit:
@@ -349,16 +349,16 @@ async def migrate(
     from tallymark_node import output
 
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
+        measures = await feature_measures(client)
         found = await client.plans.migrate(code, version=version, preview=True, **scope)
         if not options.as_json:
-            _show_preview(found, decimals)
+            _show_preview(found, measures)
         if is_run := bool(found.accounts) and not dry_run:
             if not yes:
                 confirm(f"Migrate {many(found.accounts, 'account')} to version {found.version} of {code}?")
             found = await client.plans.migrate(code, version=found.version, **scope)
     if options.as_json:
-        output.document(msgspec.to_builtins(migration_document(found, decimals)))
+        output.document(msgspec.to_builtins(migration_document(found, decimals_by_feature(measures))))
     elif is_run:
         later = (
             f"; the change is scheduled for {count:,} of them"
@@ -368,7 +368,7 @@ async def migrate(
         output.line(f"migrated {many(found.accounts, 'account')} to version {found.version}{later}")
 
 
-def _show_preview(found: Migration, decimals: Mapping[str, int | None]) -> None:
+def _show_preview(found: Migration, measures: Measures) -> None:
     from tallymark_node import output
 
     if not found.accounts:
@@ -381,7 +381,7 @@ def _show_preview(found: Migration, decimals: Mapping[str, int | None]) -> None:
         for one in found.changes:
             if one.from_version == version:
                 before, after = (
-                    "not included" if side is None else allowance_text(side, decimals.get(one.feature))
+                    "not included" if side is None else allowance_text(side, measures.get(one.feature))
                     for side in (one.before, one.after)
                 )
                 output.line(f"  {one.feature}: {before} -> {after}")

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallymark_node.cli.allowances import feature_decimals
+from tallymark_node.cli.allowances import feature_measures
+from tallymark_node.cli.amounts import Measure, amount_text, decimals_of
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
@@ -116,7 +117,7 @@ async def send(
         event = Event(account, code, number, time_ns, properties, operation, id=event_id)
         if take:
             (taken,) = await client.take_all([event])
-            return _show_taken(options, taken, await _decimals_of_feature(client, code))
+            return _show_taken(options, taken, await _measure_of_feature(client, code))
         return _show_receipt(options, await client.ingest(event))
 
 
@@ -135,13 +136,13 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
     return None
 
 
-def _show_taken(options: Options, taken: Taken, decimals: int) -> int | None:
+def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
 
     retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
     if options.as_json:
-        left = output.exact(left=output.plain(taken.left, decimals))
+        left = output.exact(left=output.plain(taken.left, decimals_of(measure) or 0))
         refusal = {"cap": taken.cap, "retry_at": output.iso(retry_ns), "retry_after": taken.retry_after}
         output.document(
             {"allowed": taken.allowed, **left, "message": taken.message, **({} if taken else refusal)}
@@ -151,18 +152,18 @@ def _show_taken(options: Options, taken: Taken, decimals: int) -> int | None:
         if (
             taken.left is not None and taken.cap is None
         ):  # beside a cap, it would read as what the cap has left
-            outcome += f"; {output.number(taken.left, decimals)} left"
+            outcome += f"; {amount_text(taken.left, measure)} left"
         output.line(outcome + ("" if retry_ns is None else f"; retry at {output.moment(retry_ns)} UTC"))
     return None if taken else STATUS_REFUSED
 
 
-async def _decimals_of_feature(client: AsyncClient, code: str) -> int:
-    """Return the decimals of the feature that a metric draws on."""
-    decimals = await feature_decimals(client)
+async def _measure_of_feature(client: AsyncClient, code: str) -> Measure:
+    """Return the measure of the feature that a metric draws on."""
+    measures = await feature_measures(client)
     drawn = (
         one.code for one in await client.features.list() if any(draw.metric == code for draw in one.draws)
     )
-    return decimals.get(next(drawn, "")) or 0
+    return measures.get(next(drawn, ""))
 
 
 def _properties(pairs: tuple[str, ...]) -> dict[str, str]:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli import allowances, parse
-from tallymark_node.cli.allowances import allowances_text, feature_decimals
+from tallymark_node.cli.allowances import allowances_text, feature_measures
+from tallymark_node.cli.amounts import Measures, decimals_by_feature
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Instant, Options, client_command, connected
 
 if TYPE_CHECKING:
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from tallymark import Subscription
-    from tallymark_documents.plans import Decimals
 
 
 class _When(click.ParamType[int | str]):
@@ -132,9 +132,9 @@ async def subscribe(
     """
     _check_overrides(overrides, no_overrides=no_overrides)
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
-        own = allowances.parse_allowances(overrides, decimals) if overrides or no_overrides else None
-        _report_one(options, await client.subscribe(account, plan, overrides=own, **terms), decimals)
+        measures = await feature_measures(client)
+        own = allowances.parse_allowances(overrides, measures) if overrides or no_overrides else None
+        _report_one(options, await client.subscribe(account, plan, overrides=own, **terms), measures)
 
 
 subscriptions.add_command(subscribe, "create")
@@ -166,10 +166,10 @@ async def change(
     """Change the seats or the overrides of ACCOUNT on PLAN. A trial, and all else that is scheduled, stay."""
     _check_overrides(overrides, no_overrides=no_overrides)
     async with connected(options) as client:
-        decimals = await feature_decimals(client)
-        own = allowances.parse_allowances(overrides, decimals) if overrides or no_overrides else None
+        measures = await feature_measures(client)
+        own = allowances.parse_allowances(overrides, measures) if overrides or no_overrides else None
         _report_one(
-            options, await client.change_subscription(account, plan, overrides=own, **terms), decimals
+            options, await client.change_subscription(account, plan, overrides=own, **terms), measures
         )
 
 
@@ -184,7 +184,7 @@ async def cancel(options: Options, account: int | str, plan: str | None, when: A
     The default plan holds afterwards, and the account's other grants stay.
     """
     async with connected(options) as client:
-        _report(options, await client.cancel(account, plan, when=when), await feature_decimals(client))
+        _report(options, await client.cancel(account, plan, when=when), await feature_measures(client))
 
 
 @subscriptions.command(short_help="Pause an account's subscription.")
@@ -195,7 +195,7 @@ async def cancel(options: Options, account: int | str, plan: str | None, when: A
 async def pause(options: Options, account: int | str, plan: str | None, when: Any) -> None:
     """Pause the subscription of ACCOUNT to PLAN, or all its subscriptions. The default plan holds meanwhile."""
     async with connected(options) as client:
-        _report(options, await client.pause(account, plan, when=when), await feature_decimals(client))
+        _report(options, await client.pause(account, plan, when=when), await feature_measures(client))
 
 
 @subscriptions.command(short_help="Resume a paused subscription.")
@@ -206,7 +206,7 @@ async def pause(options: Options, account: int | str, plan: str | None, when: An
 async def resume(options: Options, account: int | str, plan: str | None, when: Any) -> None:
     """End the pause of ACCOUNT on PLAN, or on all its plans."""
     async with connected(options) as client:
-        _report(options, await client.resume(account, plan, when=when), await feature_decimals(client))
+        _report(options, await client.resume(account, plan, when=when), await feature_measures(client))
 
 
 @subscriptions.command(short_help="Withdraw scheduled changes.")
@@ -222,7 +222,7 @@ async def withdraw(options: Options, account: int | str, plan: str | None, kind:
     """Withdraw what is scheduled for ACCOUNT, for PLAN or for all its plans."""
     async with connected(options) as client:
         found = await client.withdraw_change(account, plan, kind=kind)
-        _report(options, found, await feature_decimals(client))
+        _report(options, found, await feature_measures(client))
 
 
 @subscriptions.command("list", short_help="List an account's subscriptions.")
@@ -233,7 +233,7 @@ async def list_(options: Options, account: int | str, include_paused: bool) -> N
     """List the current, scheduled and paused subscriptions of ACCOUNT, including the default plan if it holds."""
     async with connected(options) as client:
         found = await client.subscriptions(account, include_paused=include_paused or not options.as_json)
-        _report(options, found, await feature_decimals(client))
+        _report(options, found, await feature_measures(client))
 
 
 def _check_overrides(overrides: tuple[str, ...], *, no_overrides: bool) -> None:
@@ -241,11 +241,11 @@ def _check_overrides(overrides: tuple[str, ...], *, no_overrides: bool) -> None:
         raise click.UsageError("--no-overrides excludes --override")
 
 
-def _report_one(options: Options, found: Subscription | None, decimals: Decimals) -> None:
+def _report_one(options: Options, found: Subscription | None, measures: Measures) -> None:
     from tallymark_node import output
 
     if options.as_json:
-        output.document(found and subscriptions_json([found], decimals)[0])
+        output.document(found and subscriptions_json([found], measures)[0])
         return
     if found is None:
         output.line("the change is stored, and holds once the account has the subscription")
@@ -260,28 +260,28 @@ def _report_one(options: Options, found: Subscription | None, decimals: Decimals
     output.line(output.printable(f"{found.account} {state}" + f"; {_next(found)}" * bool(found.next)))
 
 
-def _report(options: Options, found: Sequence[Subscription], decimals: Decimals) -> None:
+def _report(options: Options, found: Sequence[Subscription], measures: Measures) -> None:
     from tallymark_node import output
 
     if options.as_json:
-        output.document(subscriptions_json(found, decimals))
+        output.document(subscriptions_json(found, measures))
     elif found:
-        show_subscriptions(found, decimals)
+        show_subscriptions(found, measures)
     else:
         output.line("the account has no subscriptions")
 
 
-def subscriptions_json(found: Sequence[Subscription], decimals: Decimals) -> list[Any]:
+def subscriptions_json(found: Sequence[Subscription], measures: Measures) -> list[Any]:
     """Return subscriptions for JSON."""
     import msgspec
 
     from tallymark_documents.plans import subscription_document
 
-    return [msgspec.to_builtins(subscription_document(one, decimals)) for one in found]
+    return [msgspec.to_builtins(subscription_document(one, decimals_by_feature(measures))) for one in found]
 
 
 def show_subscriptions(
-    found: Sequence[Subscription], decimals: Decimals, *, with_accounts: bool = False
+    found: Sequence[Subscription], measures: Measures, *, with_accounts: bool = False
 ) -> None:
     """Draw a table of subscriptions, without the columns that are empty."""
     from tallymark_node import output
@@ -296,7 +296,7 @@ def show_subscriptions(
         "trial until": [_moment(one.trial_ends_at) if one.trial_ends_at else "" for one in found],
         "term": [_term(one) for one in found],
         "next": [_next(one) for one in found],
-        "overrides": [allowances_text(one.overrides, decimals) for one in found],
+        "overrides": [allowances_text(one.overrides, measures) for one in found],
         "source": [one.source for one in found],
     }
     shown = {heading: cells for heading, cells in columns.items() if any(cells)}
