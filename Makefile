@@ -158,8 +158,10 @@ fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: 
 etcd: ## install etcd, which tests of clusters run, where there is none
 	@.ci/install-server etcd etcd-server etcd
 
-proxies: ## install nginx and haproxy, which tests put in front of the API, where they aren't there
+proxies: ## install nginx, haproxy, Caddy and Traefik, which tests run beside the API, where they aren't there
 	@.ci/install-server nginx nginx-light
+	@.ci/install-server caddy caddy
+	@.ci/install-traefik
 	@.ci/install-server haproxy haproxy
 
 network: ## install what tests of cut networks need, where it isn't there

@@ -197,9 +197,12 @@ services:
       TALLYMARK_NODE_ID: api1
       TALLYMARK_PORT: 7080
       TALLYMARK_ADVERTISE: api1:7080
+      TALLYMARK_API_OUTBOX: /var/lib/tallymark/outbox
     ports: ["${BIND_ADDRESS:-127.0.0.1}:${API_PORT:-7080}:7080"]
+    volumes: ["api1:/var/lib/tallymark"]
 
 volumes:
+  api1:
   etcd1:
   etcd2:
   etcd3:

@@ -31,6 +31,7 @@ function init()
   wrk.headers["Content-Type"] = "application/json"
   for account = 1, {accounts} do
     local body = {body}
+    wrk.headers["Tallymark-Account"] = {account}
     requests[account] = wrk.format("{method}", string.format("{path}", account), nil, body and string.format(body, account))
   end
 end
@@ -49,12 +50,16 @@ class HttpLoad(NamedTuple):
     body: str = ""
     connections: int = CONNECTIONS
     keeps_alive: bool = True
+    accounts: int = _ACCOUNTS
+    names_account: bool = False  # in a header, as a proxy does
 
 
 EVENTS: Final = HttpLoad("events", "/v1/events", '{"account": %d, "metric": "plain"}')
 LOADS: Final = (
     EVENTS,
     HttpLoad("takes", "/v1/take", '{"account": %d, "metric": "calls"}'),
+    HttpLoad("gate", "/v1/gate/calls", names_account=True, accounts=100),
+    HttpLoad("gate-1000", "/v1/gate/calls", names_account=True),
     HttpLoad("totals", "/v1/usage?metric=plain&account=%d"),
     HttpLoad("entitlements", "/v1/entitlements?feature=calls&account=%d"),
 )
@@ -87,9 +92,10 @@ async def drive(address: str, load: HttpLoad, key: str, seconds: float, folder: 
     script.write_text(
         _SCRIPT.format(
             key=key,
-            accounts=_ACCOUNTS,
+            accounts=load.accounts,
             method="POST" if load.body else "GET",
             path=load.path,
+            account="tostring(account)" if load.names_account else "nil",
             body=json.dumps(load.body) if load.body else "nil",
         )
     )

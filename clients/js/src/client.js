@@ -5,6 +5,7 @@ import { errandText, eventText } from "./entries.js";
 import { checkNone, IngestError, invalid, LimitReachedError, UnavailableError } from "./errors.js";
 import { LocalTakes } from "./local_takes.js";
 import { MemoryBox } from "./memory_box.js";
+import { newMeteredFetch } from "./model_fetch.js";
 import { Outbox } from "./outbox.js";
 import { Queue } from "./queue.js";
 import { REFUND, REFUNDABLE, REPORT } from "./refunds.js";
@@ -238,12 +239,23 @@ export class Client {
   }
 
   async hold(account, feature, amount, options = {}) {
+    return this.#hold(account, feature, amount, options);
+  }
+
+  async #hold(account, feature, amount, options, timeoutMs) {
     const id = options.id ?? newId();
-    const { allowed, left, expiresAt, cap, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) });
+    const { allowed, left, expiresAt, cap, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) }, timeoutMs);
     await this.#tracker.learnCluster();
     if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, retryAfter });
     return { id, left, expiresAt };
   }
+
+  /** Reserves for work that is given up if there is no answer. */
+  #holdOrRelease = (account, feature, amount, options, timeoutMs) => this.#hold(account, feature, amount, options, timeoutMs).catch((error) => {
+    // The server may have reserved the amount. A caller with its own id may ask again.
+    if (error instanceof UnavailableError && !error.isUnsent && (options.id ?? null) === null) this.#tracker.leave(errandText("settlement", { account, feature, id: error.id }));
+    throw error;
+  });
 
   async settle(account, feature, id, used, options = {}) {
     await this.#settle({ ...options, account, feature, id, used, properties: textsOf(options.properties) }, this.#timeoutMs);
@@ -258,11 +270,7 @@ export class Client {
   async reserve(account, feature, amount, work, options = {}) {
     if (typeof work !== "function") throw invalid("reserve takes a function that does the work; hold reserves without one");
     const properties = textsOf(options.properties); // a copy: the settlement must count where the reservation did
-    const held = await this.hold(account, feature, amount, { ...options, properties }).catch((error) => {
-      // The server may have reserved the amount. A caller with its own id may ask again.
-      if (error instanceof UnavailableError && !error.isUnsent && (options.id ?? null) === null) this.#tracker.leave(errandText("settlement", { account, feature, id: error.id }));
-      throw error;
-    });
+    const held = await this.#holdOrRelease(account, feature, amount, { ...options, properties });
     const used = new Map();
     const settlementOf = (id, amounts) => ({ account, feature, id, used: Object.fromEntries(amounts), properties });
     const end = () => this.#blocks.delete(end) && settlementOf(held.id, used);
@@ -286,6 +294,26 @@ export class Client {
         if (!(isDurable && error.isQueued)) throw Object.assign(error, { reservation: { id: held.id, used: settlement.used } }, cause && { cause });
       });
     }
+  }
+
+  meteredFetch(feature, options) {
+    return newMeteredFetch((call, usageOf) => this.#reserveModelCall(call, usageOf), feature, options);
+  }
+
+  async #reserveModelCall({ account, feature, request: { model, tier, most }, properties, seconds, timeoutMs }, usageOf) {
+    if (this.#isClosed) throw invalid("the client is closed");
+    const quote = await this.request("POST", "/v1/model-calls/quote", { document: { feature, model, tier, most, properties }, timeoutMs });
+    const { id } = await this.#holdOrRelease(account, feature, quote.amount, { seconds, properties }, timeoutMs);
+    const end = () => {
+      if (!this.#blocks.delete(end)) return undefined;
+      const { used, estimated, properties: more } = usageOf(quote);
+      return { account, feature, id, used, estimated, properties: { ...properties, ...more } };
+    };
+    this.#blocks.add(end);
+    let settling;
+    // An error would make the provider's client repeat a call that the model has answered.
+    const settle = async (settlement) => settlement && this.#settle(settlement, Math.min(BRIEF_MS, this.#timeoutMs));
+    return () => (settling ??= settle(end()).catch((error) => error.isQueued || this.#report(error)));
   }
 
   caps = {

@@ -169,6 +169,26 @@ export interface MeteringOptions<Request> {
 export function metering<Request = any>(client: Client, options: MeteringOptions<Request>):
   (request: Request, response: { statusCode: number; setHeader(name: string, value: string): unknown; end(body: string): unknown }, next: (error?: unknown) => void) => Promise<void>;
 
+/** Runs a function, and names the account that pays for the model calls which it makes or starts. An inner call replaces the account and all properties. */
+export function billedTo<T>(account: Account, work: () => T): T;
+/** The same with properties of the usage, such as `{ member: "ann" }`, by which caps count it. */
+export function billedTo<T>(account: Account, properties: Record<string, string | number | boolean | undefined>, work: () => T): T;
+
+export interface MeteredFetchOptions {
+  /** Sends the requests. Default: the global `fetch`. */
+  fetch?: typeof fetch | undefined;
+  /** False lets a call without an account through, unmetered. Default: true. */
+  requireAccount?: boolean | undefined;
+  /** What is reserved for each image, file, stored conversation or search. Default: 10,000. */
+  unmeasuredTokens?: number | undefined;
+  /** What is reserved for a call without a maximum of output. Default: 4,096. */
+  outputTokens?: number | undefined;
+  /** After which the reservation of a call expires, if its process has died. Default: 900. */
+  seconds?: number | undefined;
+  /** For each of the two requests to Tallymark that precede a call. Default: 5,000. */
+  timeoutMs?: number | undefined;
+}
+
 export interface Taken {
   /** Whether the event is stored; for a local take, tracked. */
   allowed: boolean;
@@ -596,9 +616,9 @@ export interface Bill {
   plans: PlanLine[];
   usage: { metric: string; period: Period; total: Exact | null; count: number; groups: GroupTotal[] | null;
     accounts: { account: string; total: Exact | null; count: number }[] }[];
-  features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[] })[];
+  features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[]; unit: string | null })[];
   /** Changes to earlier, closed bills. For a feature, the difference refers to its overage. The metric "tallymark.plans" changes seats. */
-  adjustments: (TotalChange & { id: string; feature: string | null; included: Exact; overHardLimit: Exact; groups: GroupTotal[] | null;
+  adjustments: (TotalChange & { id: string; feature: string | null; unit: string | null; included: Exact; overHardLimit: Exact; groups: GroupTotal[] | null;
     plans: PlanLine[]; correction: string; isRevert: boolean })[];
 }
 
@@ -771,6 +791,11 @@ export class Client {
   /** Reserves an amount while `work` runs, then stores the usage that `work` reported, even if it throws. Throws LimitReachedError if too little is left. */
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
     options?: HoldOptions): Promise<T>;
+  /**
+   * Returns a `fetch` for the clients of OpenAI and Anthropic, and for these providers of Vercel's AI SDK. Each call reserves what it can cost for the account
+   * of `billedTo`, and then settles the provider's count. If too little is left, the call throws LimitReachedError before the model is called.
+   */
+  meteredFetch(feature: string, options?: MeteredFetchOptions): typeof fetch;
   /** Reserves an amount until `settle`, `release` or expiry. Throws LimitReachedError if too little is left. */
   hold(account: Account, feature: string, amount: Amount, options?: HoldOptions): Promise<Held>;
   /** Stores a reservation's actual usage, by metric, and ends the reservation. The call is idempotent. After an outage's error, the client keeps trying. */

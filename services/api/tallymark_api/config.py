@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 
 
@@ -25,6 +27,12 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     origins: list[str] = []  # of sites whose pages may read with customer tokens
     brand_color: str = ""  # of a customer's page, as CSS has it
     brand_logo: str = ""  # the path of a picture for that page
+    outbox: str = ""  # the folder in which the gate's takes wait; "": the cluster decides each take
     version: str = ""
     waits: bool = False  # whether the HTTP server is loaded only when somebody connects
     stripe: StripeConfig | None = None  # None: Stripe isn't followed
+
+
+def has_waiting_takes(config: ApiConfig) -> bool:
+    """Return whether an earlier process may have left takes or shares of the gate in the outbox."""
+    return bool(config.outbox) and any(Path(config.outbox).glob("*"))

@@ -12,7 +12,7 @@ import logging
 import socket
 from typing import TYPE_CHECKING, Any
 
-from tallymark_api.config import ApiConfig
+from tallymark_api.config import ApiConfig, has_waiting_takes
 from tallymark_api.counters import ApiCounters
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
@@ -72,7 +72,7 @@ class ApiInstance:
     async def start(self) -> None:
         """Listen. Raises OSError where that isn't possible."""
         self._socket, self.address = await listen(self._config.listen)
-        if self._config.waits:
+        if self._config.waits and not has_waiting_takes(self._config):
             asyncio.get_running_loop().add_reader(self._socket, self._on_caller)
         else:
             await self._load(self._socket)

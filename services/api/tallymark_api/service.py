@@ -22,7 +22,7 @@ import msgspec
 
 from tallymark import AsyncClient
 from tallymark_api import limits
-from tallymark_api.config import ApiConfig
+from tallymark_api.config import ApiConfig, has_waiting_takes
 from tallymark_api.counters import ApiCounters
 from tallymark_api.otlp.messages import status_of
 from tallymark_api.otlp.state import OtlpMemory
@@ -36,6 +36,7 @@ from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_api.requests.route import Answer, ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_api.routes.otlp import endpoints as otlp_routes
+from tallymark_api.server import gate
 from tallymark_api.server.connection import DateAndClockHeaders, DateHeader, HttpConnection, header_lines
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.idempotency import KeptAnswers
@@ -62,6 +63,7 @@ _log = logging.getLogger(__name__)
 
 _SWEEP_SECONDS: Final = 5.0
 _SHUTDOWN_SECONDS: Final = 10.0  # for the requests in progress to end
+_NOT_STORED: Final = b"Cache-Control: no-store\r\n"
 _SECURITY: Final = header_lines(
     {
         "X-Content-Type-Options": "nosniff",
@@ -93,6 +95,7 @@ class ApiService:
         self._guard = guard
         self._clock = clock
         self._coordinator = coordinator
+        self._moving = moving
         self.stripe: StripeFollower | None = None
         self._origins = Origins(config.hosts, config.origins if guard.access is not None else ())
         self._metrics = MetricCache(coordinator)
@@ -104,6 +107,7 @@ class ApiService:
         kept = KeptAnswers(coordinator, machine_clock(clock))  # a retry may follow a move of a test clock
         self._executor = Executor(self._surroundings, guard, self._metrics, kept, self._long_answers, moving)
         self._around: ApiContext | None = None  # None until a gateway is connected to
+        self._gate: gate.Gate  # as soon as `_around` is there
         self._listener: Listener | None = None
         self._connections: set[HttpConnection] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -147,7 +151,7 @@ class ApiService:
         date = DateAndClockHeaders(clock) if isinstance(clock, TestClock) else DateHeader(clock.now_ns)
         self._listener = Listener(
             self._guard.admission or Admission(),
-            lambda: HttpConnection(self._handle, self._executor.identify, self._connections, date),
+            lambda: HttpConnection(self._handle, self._identify, self._connections, date),
             self._guard.context,
             self._guard.stranger,
         )
@@ -174,6 +178,7 @@ class ApiService:
             await self.stripe.close()
         if self._around is not None:
             assert self._around.key_clients is not None, "`_connect` has made them"
+            await self._gate.close(0.0 if self._moving.is_draining else limits.GATE_CLOSE_SECONDS)
             await self._around.key_clients.close()
             await self._around.client.close()
         await self._metrics.close()
@@ -208,6 +213,13 @@ class ApiService:
                 break
             except UnavailableError as error:
                 _log.warning("not connected to a gateway: %s", error)
+
+        outbox = self._config.outbox or None
+        taking = AsyncClient(addresses, outbox=outbox, _identity=identity, _inside=self._nodes.inside)
+        taking._names = client._names
+        self._gate = gate.Gate(taking, self._clock.monotonic_ns, has_outbox=outbox is not None)
+        if await asyncio.to_thread(has_waiting_takes, self._config):
+            self._gate.resume()
 
         def way() -> Way:
             return Way(addresses, self._nodes.insides(), identity.shown, identity.files)
@@ -254,8 +266,36 @@ class ApiService:
 
     # ------------------------------------------------------------ requests
 
+    def _identify(self, request: Request) -> None:
+        if request.raw_path.startswith(gate.PREFIX):
+            gate.show_proxys_key(request)
+        self._executor.identify(request)
+
+    async def _handle_gate(self, connection: HttpConnection, request: Request) -> None:
+        """Answer a proxy's sub-request. If the proxy hangs up, its take is withdrawn."""
+        began_ns = self._clock.monotonic_ns()
+        self.counters.under_way += 1
+        request.unread = None
+        try:
+            grants, digest = self._executor.permissions_of(request)
+            if not digest:  # a key shows that no page has pointed a name of its own at this address
+                self._origins.checked_host(request, "Or have the proxy send a key")
+            context = self._around or await self._surroundings()
+            status, lines, body = await self._gate.answer(context, request, grants)
+        except Exception as error:
+            headers = {"Content-Type": "application/problem+json"}
+            status, body, _ = _refusal(error, request, headers)
+            lines = header_lines(headers)
+        finally:
+            self.counters.under_way -= 1
+        self.counters.answered(gate.NAME, status, self._clock.monotonic_ns() - began_ns)
+        connection.respond(request, status, _NOT_STORED + lines, body)
+
     async def _handle(self, connection: HttpConnection, request: Request) -> None:
         """Answer a request, whatever happens."""
+        if request.raw_path.startswith(gate.PREFIX):
+            await self._handle_gate(connection, request)
+            return
         if (page := self._pages.get(request.raw_path)) is not None and request.method in {"GET", "HEAD"}:
             connection.respond(
                 request, 200, *_page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))

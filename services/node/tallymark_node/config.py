@@ -174,6 +174,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     api_frames: str = ""
     # Sites whose pages may read with customer tokens, in the same form.
     api_origins: str = ""
+    # The folder in which the takes of proxies wait. `tallymark dev` uses `api-outbox` in `data_dir`. Without a folder, the role `api`
+    # has the cluster decide each take.
+    api_outbox: str = ""
     # The colour of the bars on the customer page, such as `#0b57d0`.
     api_brand_color: str = ""
     # A PNG, JPEG or SVG file for the top of the customer page.

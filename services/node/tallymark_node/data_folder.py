@@ -15,6 +15,11 @@ def store_folder(data_dir: Path, number: int) -> Path:
     return data_dir / ("store" if number == 1 else f"store-{number}")
 
 
+def outbox_folder(data_dir: Path) -> Path:
+    """Return the folder in which the takes of proxies wait under `tallymark dev`."""
+    return data_dir / "api-outbox"
+
+
 def holds_store(folder: Path) -> bool:
     """Return whether a folder has a store's log."""
     return (folder / "wal").is_dir()

@@ -20,7 +20,7 @@ from tallymark_framing.addresses import join_address, split_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
 from tallymark_node.config import ROLES, Settings
-from tallymark_node.data_folder import holds_store, store_count, store_folder
+from tallymark_node.data_folder import holds_store, outbox_folder, store_count, store_folder
 from tallymark_node.dev_clock import do_due_work, open_clock
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
@@ -262,7 +262,9 @@ async def roles_running(
         counted = monitor.counted("api", fenced)
         # A test's first request must be as quick as the others, or a middleware's timeout changes its result.
         http, http_task = await start_api(
-            alone,
+            msgspec.structs.replace(
+                alone, api_outbox=settings.api_outbox or str(outbox_folder(Path(settings.data_dir)))
+            ),
             counted,
             clock,
             place.api_listen,

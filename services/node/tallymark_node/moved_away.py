@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from tallymark_node.data_folder import is_put_back
+from tallymark_node.data_folder import is_put_back, outbox_folder
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.cluster.move_switch import MOVE, MoveCatalog, Stage, Switch
 from tallymark_runtime.coordinator import Coordinator
@@ -33,6 +35,16 @@ async def following_move(
         yield moving
     finally:
         await moving.close()
+        if data_dir is not None and moving.switch is not None and moving.switch.stage is Stage.ENDED:
+            await asyncio.to_thread(_hand_over_outbox, data_dir, Path(moving.switch.data_dir))
+
+
+def _hand_over_outbox(old: Path, new: Path) -> None:
+    """Move the takes that the gate has allowed during the switch to the new folder, whose server stores them."""
+    for path in outbox_folder(old).glob("*") if new.is_dir() else ():
+        outbox_folder(new).mkdir(0o700, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):  # another process of the server has moved it
+            shutil.move(path, outbox_folder(new) / path.name)
 
 
 def farewell(switch: Switch) -> str:

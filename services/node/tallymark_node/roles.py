@@ -208,6 +208,7 @@ async def start_api(
         origins=sites_of(settings, "api_origins"),
         brand_color=settings.api_brand_color,
         brand_logo=settings.api_brand_logo,
+        outbox=settings.api_outbox,
         version=software_version(),
         # Stripe is compared even if nobody connects, and a logo that can't be read must stop the start.
         waits=waits and not stripe.key and not settings.api_brand_logo,

@@ -96,9 +96,9 @@ def read_request(path: str, content: bytes, assumed: Assumptions) -> ModelReques
     if not isinstance(body, dict) or not isinstance(model := body.get("model"), str) or not model:
         raise InvalidRequestError("a metered request needs a JSON body that names its model")
     parts = [part for field in ("messages", "input", "system") for part in _parts(body.get(field))]
-    tools = [{"type": "web_search", "max_uses": 1}] * ("web_search_options" in body) + objects(
-        body.get("tools")
-    )
+    tools = [{"type": "web_search", "max_uses": 1}] * isinstance(
+        body.get("web_search_options"), dict
+    ) + objects(body.get("tools"))
     _check_countable(body, parts, tools)
     unmeasured = [part for part in parts if _is_unmeasured(part)]
     text_bytes = max(len(content) - sum(len(msgspec.json.encode(part)) for part in unmeasured), 0)

@@ -106,7 +106,7 @@ class Executor:
         if route.permit is SIGNED:
             return await self._answer_signed(connection, request, checked, path), None
         request.finishes = route.finishes
-        grants, digest = self._caller(request)
+        grants, digest = self.permissions_of(request)
         check_rights(grants, route.permit)
         params, filters = checked.params(request.query())
         context = await self._connected()
@@ -128,7 +128,7 @@ class Executor:
             else:
                 body = await self._body(connection, request, route.bytes_max)
                 self.identify(request)  # the key may have been revoked meanwhile
-                grants, digest = self._caller(request)
+                grants, digest = self.permissions_of(request)
             caller = request.caller_id  # a revocation changes the request's, but not whose quota is taken
             self.requests.take(caller, taken := request.held_bytes + len(body))
             size = taken
@@ -137,7 +137,7 @@ class Executor:
                     await self._wait_for_slot(caller)
                     has_slot = True
                     self.identify(request)  # the key may have been revoked during this wait, too
-                    grants, digest = self._caller(request)
+                    grants, digest = self.permissions_of(request)
                 document = checked.document(body, headers)
             call = Call(
                 path,
@@ -252,7 +252,7 @@ class Executor:
         except BodyError as error:
             raise problem(400, "malformed", f"the body can't be read: {error!s:.200}") from None
 
-    def _caller(self, request: Request) -> tuple[Grants, bytes]:
+    def permissions_of(self, request: Request) -> tuple[Grants, bytes]:
         """Return what the caller may do, and the digest of the caller's key."""
         access = self._guard.access
         if access is None:

@@ -27,19 +27,23 @@ class Origins(NamedTuple):
     hosts: Collection[str]
     sites: Collection[str]
 
+    def checked_host(self, request: Request, advice: str) -> str | None:
+        """Return the header `Host`, if it has a name of this server. Raises ProblemError."""
+        host = request.headers.get("Host")  # only HTTP/1.0 may lack it, which no browser speaks
+        if host is not None and (name := _name_to_check(host)) is not None and name not in self.hosts:
+            text = (
+                f"this server has no name {name!r:.100}: allow the name with the setting api_hosts. {advice}"
+            )
+            raise problem(403, "foreign_host", text)
+        return host
+
     def checked(self, request: Request) -> dict[str, str]:
         """Return the headers that let a page of another site read the answer; none for other requests.
 
         Raises:
             ProblemError: the request names another host, or comes from a page that may not make it.
         """
-        host = request.headers.get("Host")  # only HTTP/1.0 may lack it, which no browser speaks
-        if host is not None and (name := _name_to_check(host)) is not None and name not in self.hosts:
-            text = (
-                f"this server has no name {name!r:.100}: allow the name with the setting api_hosts. "
-                "A proxy must pass the client's Host header on"
-            )
-            raise problem(403, "foreign_host", text)
+        host = self.checked_host(request, "A proxy must pass the client's Host header on")
         origin = request.headers.get("Origin")
         if origin is not None and origin in self.sites:
             if request.method == "OPTIONS":

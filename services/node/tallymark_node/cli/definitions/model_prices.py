@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import math
 from collections import defaultdict
@@ -10,8 +11,8 @@ from fractions import Fraction
 from typing import Final, NamedTuple
 
 import genai_prices
-from genai_prices.data_snapshot import DataSnapshot, get_snapshot
-from genai_prices.types import ModelInfo, ModelPrice, TieredPrices
+from genai_prices.data_snapshot import DataSnapshot, find_provider_by_id, get_snapshot
+from genai_prices.types import ModelInfo, ModelPrice, Provider, TieredPrices
 
 from tallymark import InvalidRequestError, UnavailableError, Unit
 from tallymark_node.cli.parse import closest
@@ -71,14 +72,7 @@ def rates_of(
     name, _, listed = argument.partition("=")
     if not name or name != "".join(name.split()):
         raise InvalidRequestError(f"{argument!r:.100} is no name of a model")
-    try:
-        seller, model = table.find_provider_model(listed or name, None, provider, None)
-    except LookupError:
-        known = [
-            one.id for seller in table.providers if provider in {None, seller.id} for one in seller.models
-        ]
-        advice = closest(listed or name, known) or ": name its provider with --provider, or try --latest"
-        raise InvalidRequestError(f"the price table has no model {listed or name!r:.100}{advice}") from None
+    seller, model = _find(table, listed or name, provider)
     # Some providers are cheaper at night, and a rate has no hours.
     by_hour = [_dollars(name, model, now.replace(hour=hour)) for hour in range(24)]
     dollars = max(by_hour, key=lambda one: sum(one[kinds.INPUT].values()))
@@ -93,6 +87,24 @@ def rates_of(
         notes.append("some rates are rounded up to $0.001 per million tokens")
     rates = {kind: {key: math.ceil(one) for key, one in prices.items()} for kind, prices in exact.items()}
     return ModelRates(name, f"{seller.id} {model.id}", rates, notes)
+
+
+def _find(table: DataSnapshot, name: str, provider: str | None) -> tuple[Provider, ModelInfo]:
+    sellers = [one.id for one in table.providers]
+    if provider is not None and find_provider_by_id(table.providers, provider) is None:
+        raise InvalidRequestError(
+            f"the price table has no provider {provider!r:.60}{closest(provider, sellers)}"
+        )
+    # The table knows the makers of most models by their names, but not that of OpenAI's embeddings.
+    for chosen in (None, "openai") if provider is None else (provider,):
+        with contextlib.suppress(LookupError):
+            return table.find_provider_model(name, None, chosen, None)
+    if provider is None and (others := [one.id for one in table.providers if one.find_model(name)]):
+        raise InvalidRequestError(f"name the provider of {name!r:.100} with --provider: {', '.join(others)}")
+    known = [one.id for seller in table.providers if provider in {None, seller.id} for one in seller.models]
+    raise InvalidRequestError(
+        f"the price table has no model {name!r:.100}{closest(name, known) or ': try --latest'}"
+    )
 
 
 def _dollars(name: str, model: ModelInfo, moment: dt.datetime) -> dict[str, dict[str, Fraction]]:

@@ -1,0 +1,1 @@
+"""Metered calls of language models, through the providers' own client libraries."""

@@ -1,0 +1,83 @@
+"""OpenAI's and Anthropic's own JavaScript clients and Vercel's AI SDK, with the metered `fetch`. `make clients` installs them."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.clients.javascript import INSTALLED, PACKAGE, run
+
+from .conftest import CLAUDE, DOLLAR, GPT
+
+pytestmark = pytest.mark.long
+
+
+def link_packages(folder):
+    (modules := folder / "node_modules").mkdir()
+    (modules / "tallymark").symlink_to(PACKAGE)
+    for name in ("@ai-sdk", "@anthropic-ai", "ai", "openai", "zod"):
+        (modules / name).symlink_to(INSTALLED / "node_modules" / name)
+
+
+@pytest.fixture
+def play(world, tmp_path):
+    link_packages(tmp_path)
+    shutil.copy(Path(__file__).parent / "callers.mjs", tmp_path)
+    api = f"http://{world.node.api_address}"
+    return lambda scene: run(
+        "node", "callers.mjs", scene, api, world.url, cwd=tmp_path, AI_SDK_LOG_WARNINGS="false"
+    )
+
+
+async def test_each_token_counts_once_and_the_bill_is_the_providers_invoice(world, play):
+    await play("whole")
+    assert await world.settled("acme") == (world.providers.sent, {})
+    assert world.providers.sent["acme", CLAUDE, "input"] == 8 * 45
+    assert await world.spent("acme") == world.invoice()
+
+
+async def test_a_refusal_is_thrown_at_once_and_before_the_model_is_called(world, play):
+    await world.client.grant("acme", "ai", DOLLAR // 100, every="month")
+    await play("refused")
+    assert (await world.client.refusals("acme", "ai")).count == 12
+    assert not world.providers.requests
+
+
+async def test_failed_attempts_cost_nothing_and_their_retry_counts_once(world, play):
+    await play("retried")
+    assert (len(world.providers.requests), len(world.providers.answers)) == (24, 6)
+    assert await world.settled("acme") == (world.providers.sent, {})
+
+
+async def test_a_call_that_ends_early_is_estimated(world, play):
+    """The 12 pieces of each stream have 60 bytes."""
+    await play("interrupted")
+    counted, estimated = await world.settled("left", "failed", "slow")
+    assert counted == world.providers.sent
+    for account in ("left", "failed"):
+        assert (estimated[account, GPT, "output"], estimated[account, CLAUDE, "output"]) == (4 * 15, 2 * 15)
+    assert [(model, kind) for account, model, kind in estimated if account == "slow"] == [(GPT, "input")]
+
+
+async def test_each_step_of_an_agent_is_billed_to_the_account_that_began_it(world, play):
+    await play("agent")
+    assert len(world.providers.answers) == 5
+    assert await world.settled("acme", "globex", "initech") == (world.providers.sent, {})
+
+
+async def test_64_callers_on_one_budget(world, play):
+    budget = DOLLAR // 2
+    await world.client.grant("acme", "ai", budget, every="month")
+    outcomes = json.loads((await play("crowd")).splitlines()[-1])
+    counted, estimated = await world.settled("acme")
+    found = await world.client.entitlement("acme", "ai")
+    assert counted == world.providers.sent
+    assert len(world.providers.requests) == sum(outcomes.values()) > 100
+    assert (
+        sum(tokens for (_, _, kind), tokens in estimated.items() if kind == "output")
+        == 4 * outcomes["hungUp"]
+        > 40
+    )
+    assert (found.overage, found.held, found.left + found.used) == (0, 0, budget)
+    assert found.used > budget // 2
