@@ -35,6 +35,8 @@ TOOLS = {
     "tests/clients": ["node", "clients", "otel", "pythons", "aarch64"],
     "tests/hosts": ["hosts"],
     "tests/integration": ["network"],
+    "tests/models": ["node", "clients"],
+    "tests/scenarios": ["node", "proxies"],
     "tests/screens": ["browser"],
     "tests/sim": ["compiler"],
 }

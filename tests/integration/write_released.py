@@ -132,10 +132,10 @@ async def sell(client: AsyncClient) -> None:
 
 async def subscribe(client: AsyncClient) -> None:
     """Put an account on a plan with rollover and a cap, and schedule its downgrade. Windows end long after any test."""
-    from tallymark import Allowance, Cap, Draw, Feature, Plan, Rollover
+    from tallymark import Allowance, Cap, Draw, Feature, Plan, Rollover, Unit
 
     await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM))
-    await client.features.create(Feature("ai", [Draw("tokens")]))
+    await client.features.create(Feature("ai", [Draw("tokens")], unit=Unit("credits")))
     pro = Allowance(500, limit="soft", rollover=Rollover(max=700, months=2), caps=[Cap("daily", 900, "day")])
     await client.plans.create(Plan("pro", {"ai": pro}))
     await client.plans.create(Plan("basic", {"ai": Allowance(50)}))

@@ -5,16 +5,15 @@ import contextlib
 import csv
 import http.client
 import json
-import shutil
 import socket
 import ssl
-import subprocess
 import threading
 import urllib.request
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from proxies import free_port, nginx, running
 from snippets import blocks_of
 
 from tallymark_node import dev
@@ -25,7 +24,6 @@ pytestmark = pytest.mark.long
 
 NAME = "usage.example.com"
 GUIDE = Path(__file__).resolve().parents[2] / "docs/reference/access.md"
-TEMPORARY = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
 
 
 @pytest.fixture
@@ -33,33 +31,6 @@ async def api(tmp_path):
     """Return the address of a server's API."""
     async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"), api_hosts=NAME)) as node:
         yield node.api_address
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        return listening.getsockname()[1]
-
-
-@contextlib.contextmanager
-def running(port, name, *arguments):
-    program = shutil.which(name) or shutil.which(name, path="/usr/sbin")
-    assert program, f"{name} isn't there: run `make proxies`"
-    with subprocess.Popen([program, *arguments]) as process:
-        try:
-            while process.poll() is None:
-                with contextlib.suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):
-                    break
-                threading.Event().wait(0.02)
-            yield
-        finally:
-            process.terminate()
-
-
-def nginx(folder, port, site):
-    (folder / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {TEMPORARY} {site} }}"
-    )
-    return running(port, "nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr")
 
 
 def status(port, method, path, body=None, headers=None, context=None):

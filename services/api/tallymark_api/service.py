@@ -49,6 +49,7 @@ from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_documents.problems import ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_protocol.rules.access import Grants
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.auth.access import Guard
@@ -151,7 +152,9 @@ class ApiService:
         date = DateAndClockHeaders(clock) if isinstance(clock, TestClock) else DateHeader(clock.now_ns)
         self._listener = Listener(
             self._guard.admission or Admission(),
-            lambda: HttpConnection(self._handle, self._identify, self._connections, date),
+            lambda: HttpConnection(
+                self._handle, self._identify, self._connections, date, self._handle_at_once
+            ),
             self._guard.context,
             self._guard.stranger,
         )
@@ -214,12 +217,7 @@ class ApiService:
             except UnavailableError as error:
                 _log.warning("not connected to a gateway: %s", error)
 
-        outbox = self._config.outbox or None
-        taking = AsyncClient(addresses, outbox=outbox, _identity=identity, _inside=self._nodes.inside)
-        taking._names = client._names
-        self._gate = gate.Gate(taking, self._clock.monotonic_ns, has_outbox=outbox is not None)
-        if await asyncio.to_thread(has_waiting_takes, self._config):
-            self._gate.resume()
+        has_takes = await asyncio.to_thread(has_waiting_takes, self._config)
 
         def way() -> Way:
             return Way(addresses, self._nodes.insides(), identity.shown, identity.files)
@@ -237,9 +235,15 @@ class ApiService:
             self.stripe,
             isinstance(self._clock, TestClock),
         )
+        outbox = self._config.outbox or None
+        taking = AsyncClient(addresses, outbox=outbox, _identity=identity, _inside=self._nodes.inside)
+        taking._names = client._names
+        self._gate = gate.Gate(self._around, taking, self._clock.monotonic_ns, has_outbox=outbox is not None)
         if self.stripe is not None:
             self.stripe.start(client)
         self._connected.set()
+        if has_takes:
+            self._gate.resume()
 
     async def _surroundings(self) -> ApiContext:
         """Return what the functions that answer work with. Raises UnavailableError."""
@@ -271,17 +275,36 @@ class ApiService:
             gate.show_proxys_key(request)
         self._executor.identify(request)
 
+    def _permissions_of_proxy(self, request: Request) -> Grants:
+        grants, digest = self._executor.permissions_of(request)
+        if not digest:  # a key shows that no page has pointed a name of its own at this address
+            self._origins.checked_host(request, "Or have the proxy send a key")
+        return grants
+
+    def _handle_at_once(self, connection: HttpConnection, request: Request) -> bool:
+        """Answer a proxy's sub-request from a share, and return whether that was possible."""
+        if not request.raw_path.startswith(gate.PREFIX) or self._around is None or self._is_closing:
+            return False
+        began_ns = self._clock.monotonic_ns()
+        try:
+            lines = self._gate.allow_again(request, self._permissions_of_proxy(request), began_ns)
+        except (ProblemError, TallymarkError):  # `_handle_gate` meets the same error, and reports it
+            return False
+        if lines is None:
+            return False
+        self.counters.answered(gate.NAME, 200, self._clock.monotonic_ns() - began_ns)
+        connection.respond(request, 200, _NOT_STORED + lines)
+        return True
+
     async def _handle_gate(self, connection: HttpConnection, request: Request) -> None:
         """Answer a proxy's sub-request. If the proxy hangs up, its take is withdrawn."""
         began_ns = self._clock.monotonic_ns()
         self.counters.under_way += 1
         request.unread = None
         try:
-            grants, digest = self._executor.permissions_of(request)
-            if not digest:  # a key shows that no page has pointed a name of its own at this address
-                self._origins.checked_host(request, "Or have the proxy send a key")
-            context = self._around or await self._surroundings()
-            status, lines, body = await self._gate.answer(context, request, grants)
+            grants = self._permissions_of_proxy(request)
+            await self._surroundings()
+            status, lines, body = await self._gate.answer(request, grants)
         except Exception as error:
             headers = {"Content-Type": "application/problem+json"}
             status, body, _ = _refusal(error, request, headers)

@@ -117,6 +117,25 @@ def test_a_value_that_is_an_attribute_counts_once_for_a_span(meter):
     assert [meter.usage(suffix)["total"] for suffix in ("in", "ca", "")] == ["1005", "800", "1046"]
 
 
+def test_tokens_by_price_have_each_cached_token_once(meter):
+    for kind in ("input", "output", "cache_read", "cache_write"):
+        meter.create(SPANS, suffix=kind, value="$.tallymark.tokens", where={"$.gen_ai.token.type": [kind]})
+    cached = {"gen_ai.usage.cache_read.input_tokens": 800, "gen_ai.usage.cache_creation.input_tokens": 150}
+    apart = {
+        "gen_ai.usage.cache_read_input_tokens": 7_000
+    }  # an instrumentation that passes Anthropic's input on
+    spans = [
+        (2, 1, call(1_000, 40, **cached)),
+        (1, 0, call(1_000, 40, **cached)),
+        (3, 0, call(5, 1)),
+        (4, 0, call(2, 0, **apart)),
+    ]
+    for _ in range(2):
+        assert meter.spans(*spans) == (200, {})
+    totals = [meter.usage(kind)["total"] for kind in ("input", "output", "cache_read", "cache_write")]
+    assert totals == ["57", "41", "7800", "150"]
+
+
 @pytest.mark.parametrize("operation", ["invoke_agent", "execute_tool", "chat", None])
 @pytest.mark.parametrize("apart", [False, True])
 def test_a_span_that_repeats_its_children_adds_nothing(meter, operation, apart):

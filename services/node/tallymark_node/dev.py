@@ -72,6 +72,7 @@ class Node:
         failed: when one of these is set, the process must end.
         monitor: the process's telemetry and readiness.
         moving: says when the cluster has moved away.
+        http: the instance of the HTTP API.
         grpc_address: of gRPC health and administration; "" without them.
     """
 
@@ -89,6 +90,7 @@ class Node:
     ) -> None:
         self.monitor = monitor
         self.moving = moving
+        self.http = http
         self.grpc_address = grpc_address
         self.address = gateway.address
         self.query_address = queries.address

@@ -383,6 +383,24 @@ async def test_a_moved_or_restored_cluster_is_the_same_one_for_outboxes(tmp_path
         assert (bool(cluster), cluster == first) == (True, not options)
 
 
+async def test_requests_that_the_gate_allows_during_the_switch_count_in_the_new_folder(
+    tmp_path: Path,
+) -> None:
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(MetricSchema(code="requests"))
+        await site.client.features.create(Feature("api", [Draw("requests")], default=Allowance(10)))
+        url = f"http://{site.node.api_address}/v1/gate/requests"
+        async with aiohttp.ClientSession(headers={"Tallymark-Account": "acme"}) as session:
+            assert (await session.get(url)).status == 200
+            await site.run_mover(4)
+            assert (await session.get(url)).status == 200
+        await site.restart(site.data.with_name("4"))
+        async with asyncio.timeout(20):
+            while (await site.client.entitlement("acme", "api")).used < 2:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        assert (await site.client.query("acme", "requests", ALWAYS)).total == 2
+
+
 async def test_a_preview_for_all_accounts_from_before_the_move_holds(tmp_path: Path) -> None:
     """The operation corrects all successors of its partitions. A released SDK would correct only the heirs, and is refused."""
     accounts = apart(8)

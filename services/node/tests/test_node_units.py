@@ -194,3 +194,9 @@ def test_alerts_show_the_unit(tally, client):
         assert alerts.next(timeout=30)
     listed = words(tally("alerts", "initech"))
     assert all(text in listed for text in ("(1,600", "200", "1,800 credits"))
+
+
+def test_stripe_gets_no_billionths_of_a_dollar(client):
+    asked = {"secret": "sk_test_1", "kind": "stripe", "url": "http://127.0.0.1:9", "event_name": "dollars"}
+    with pytest.raises(InvalidRequestError, match="tiny fraction of 1 USD: set in_units"):
+        client.senders.create("tallymark.overage.ai", **asked)

@@ -58,8 +58,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            amount: a stored integer, in the scale of the metrics that draw on the feature (use `scale` for decimals). None
-                means unlimited.
+            amount: a stored integer, with the decimals of the feature's metrics and those of its unit: five dollars are
+                `scale(5, 9)`. None means unlimited.
             id: an idempotency key that never expires: the grant is made only once. With None, each call makes a new grant.
             every: "day", "month" or "year" makes the grant recurring. It resets relative to its start, or according to the
                 account's billing day. None makes a one-time grant.

@@ -67,6 +67,7 @@ class LocalTakes:
         check: _Check,
         tracker: Tracker,
         monotonic_ns: Callable[[], int],
+        takes_min: int | None = None,
     ) -> None:
         self._client = client
         self._ask = ask
@@ -74,7 +75,7 @@ class LocalTakes:
         self.tracker = tracker
         self._monotonic_ns = monotonic_ns
         self._loop = asyncio.get_running_loop()
-        self._shares = Shares()
+        self._shares = Shares(takes_min)
         self._is_woken = False  # whether a caller has asked for a step since the last one
         self._releases_all = 0  # the callers that wait for all shares to be released
         self._requests: dict[str, Request] = {}  # without an answer, by the share's name

@@ -83,11 +83,15 @@ class InUse(NamedTuple):
 class Shares:
     """The shares of one client.
 
+    Args:
+        takes_min: how many takes within a second make the client ask for a holding's first share. None: any two without a pause.
+
     Attributes:
         due: the holdings that need a share. `requests` empties it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, takes_min: int | None = None) -> None:
+        self._takes_min = takes_min
         self.due: list[Holding] = []
         self._holdings: dict[Subject, Holding] = {}
         self._retired: dict[HeldShare, None] = {}
@@ -116,7 +120,10 @@ class Shares:
                 if 2 * (share.remaining - cost) <= share.answer.granted or now_ns >= share.renew_ns:
                     self._want(holding, now_ns)
                 return share
-        if holding.takes > 1:  # a share for a lone take would only add two records to the log
+        if self._takes_min is not None and not shares and now_ns - holding.since_ns > SECOND_NS:
+            holding.since_ns, holding.takes, holding.demand = now_ns, 1, cost
+        # A share for a lone take would only add two records to the log.
+        if holding.takes >= (self._takes_min or 2):
             self._want(holding, now_ns)
         return None
 

@@ -56,6 +56,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
     _unanswered: UnansweredTakes
     _local_takes: LocalTakes | None  # None before the first local take, and while there is no tracker
     _unchecked_takes: int
+    _share_takes_min: int | None = None  # as in `Shares`
 
     @property
     def unchecked_takes(self) -> int:
@@ -123,7 +124,12 @@ class AsyncTakeCalls(AsyncTrackCalls):
         if self._local_takes is None:
             self._ready()
             self._local_takes = LocalTakes(
-                self, self._share, self._ended_shares, tracker, self._track_options.monotonic_ns
+                self,
+                self._share,
+                self._ended_shares,
+                tracker,
+                self._track_options.monotonic_ns,
+                self._share_takes_min,
             )
         return self._local_takes
 

@@ -60,11 +60,12 @@ from tallymark_protocol.messages import (
     SenderSettle,
     SendersResult,
 )
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
 from tallymark_runtime.cluster.clock_record import check_not_live
 from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
-from tallymark_runtime.cluster.records import SENDERS, decode_value, read_cluster
+from tallymark_runtime.cluster.records import SENDERS, decode_value, feature_key, feature_of, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
 from tallymark_runtime.system.clock import Clock
 
@@ -163,6 +164,8 @@ class SenderCalls:
         # A meter's price fits the numbers that the meter got before, from this sender's predecessor or from another sender.
         earlier = await read_metric(self._coordinator, ledger_code(sender_id))
         sends_units = kind == "stripe" and call.in_units
+        if kind == "stripe" and not sends_units:
+            await self._check_no_unit_decimals(reported_metric(call.metric_code))
         if earlier is not None and is_in_units(earlier.schema) != sends_units:
             raise InvalidRequestError(
                 f"{event_name!r} has received {'stored integers' if sends_units else 'values in units'}, and its price fits those: "
@@ -219,6 +222,16 @@ class SenderCalls:
         if not changes:
             return await self._info(sender_id, known)
         return await self._change(sender_id, call.as_of, **changes)
+
+    async def _check_no_unit_decimals(self, code: str) -> None:
+        """Refuse to report a feature's overage in billionths of a dollar, which a price for each dollar would bill a billion times."""
+        if kind_of(code) is not MetricKind.OVERAGE:
+            return
+        item = await self._coordinator.get(feature_key(MetricKind.OVERAGE.name_in(code)))
+        if item is not None and (unit := feature_of(item).feature.unit) is not None and unit.decimals:
+            raise InvalidRequestError(
+                f"a stored integer of {code!r} is a tiny fraction of 1 {unit.name}: set in_units, and price the meter for 1 {unit.name}"
+            )
 
     def _start(self, start_ns: int, metric: MetricRecord) -> int:
         """Return the start of the hour in which a sender begins."""

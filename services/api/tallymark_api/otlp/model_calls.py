@@ -27,7 +27,22 @@ _TOKENS: Final = {
     "input": ("gen_ai.usage.input_tokens", "gen_ai.usage.prompt_tokens"),
     "output": ("gen_ai.usage.output_tokens", "gen_ai.usage.completion_tokens"),
 }
-ATTRIBUTES: Final = frozenset({OPERATION.removeprefix("$."), *_TOKENS["input"], *_TOKENS["output"]})
+# The same for the parts of the input.
+_CACHED: Final = {
+    "cache_read": ("gen_ai.usage.cache_read.input_tokens", "gen_ai.usage.cache_read_input_tokens"),
+    "cache_write": (
+        "gen_ai.usage.cache_write.input_tokens",
+        "gen_ai.usage.cache_creation.input_tokens",
+        "gen_ai.usage.cache_creation_input_tokens",
+    ),
+}
+_BY_PRICE: Final = "tallymark.tokens"  # the value that has each token in one of the four types
+ATTRIBUTES: Final = frozenset(
+    {
+        OPERATION.removeprefix("$."),
+        *(name for names in (*_TOKENS.values(), *_CACHED.values()) for name in names),
+    }
+)
 _PARENTS_MAX: Final = 20_000  # that `Children` remembers
 _CHILDREN_MAX: Final = 200_000
 
@@ -43,7 +58,29 @@ class Span(NamedTuple):
 
     def points_for(self, source: EventSource) -> list[Point]:
         """Return the points that a source counts. A value that is an attribute of the span counts once."""
+        if source.value == f"$.{_BY_PRICE}":
+            return self._points_by_price()
         return self.points if source.value in {"$.value", "$.count"} else [self.whole]
+
+    def _points_by_price(self) -> list[Point]:
+        """Return a point for each type of token, in which the input excludes what was read from a cache or written to it."""
+        own = self.whole.fields
+        counts = {point.fields["gen_ai.token.type"]: point.fields["value"] for point in self.points}
+        for kind, names in _CACHED.items():
+            if tokens := next((own[name] for name in names if own.get(name) is not None), None):
+                counts[kind] = tokens
+        parts = [counts.get(kind, 0) for kind in ("input", *_CACHED)]
+        # An input that is smaller than its parts excludes them already, against the conventions.
+        are_numbers = all(type(one) is int or (type(one) is Decimal and one.is_finite()) for one in parts)
+        if are_numbers and parts[0] >= sum(parts[1:]):
+            counts["input"] = parts[0] - sum(parts[1:])
+        return [
+            self.whole._replace(
+                fields=own | {"gen_ai.token.type": kind, _BY_PRICE: tokens},
+                identity=digest(self.trace_id, self.span_id, kind.encode()),
+            )
+            for kind, tokens in counts.items()
+        ]
 
     def is_model_call(self, source: EventSource) -> bool:
         """Return whether the span is a call of a model. A source that chooses operations decides that by itself."""

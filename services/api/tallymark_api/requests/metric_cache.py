@@ -51,6 +51,10 @@ class MetricCache:
             record = await self._metrics.fetch(code)
         return None if record is None else (await self._units.read(record)).schema
 
+    def known_feature_of(self, metric: str) -> Feature | None:
+        """Return the feature on which a metric draws, as far as this process knows. A changed feature is another object."""
+        return self._features.drawn_on_by(metric)
+
     async def feature_of(self, metric: str) -> Feature | None:
         """Return the feature on which a metric draws; None where there is none, also after the coordinator was asked. Raises as `lookup`."""
         if self._features.drawn_on_by(metric) is None:

@@ -85,6 +85,7 @@ class HttpConnection(asyncio.Protocol):
         identify: sets the caller of a request.
         connections: the open connections, which this one joins and leaves.
         date: of the responses.
+        handle_at_once: may answer a complete request with `respond`, which saves its task, and returns whether it has.
 
     Attributes:
         connected: whether the connection is open.
@@ -99,7 +100,9 @@ class HttpConnection(asyncio.Protocol):
         identify: Callable[[Request], None],
         connections: set[HttpConnection],
         date: DateHeader,
+        handle_at_once: Callable[[HttpConnection, Request], bool] = lambda *_: False,
     ) -> None:
+        self._handle_at_once = handle_at_once
         self._date = date
         self._handle = handle
         self._identify = identify
@@ -197,7 +200,7 @@ class HttpConnection(asyncio.Protocol):
         """Parse until a request has to wait for an earlier one, and start a request if none is in progress."""
         parser = self._parser
         while True:
-            if parser.requests and self._request is None:
+            while parser.requests and self._request is None:
                 self._start()
             if parser.requests or not self._unparsed:
                 break
@@ -262,7 +265,11 @@ class HttpConnection(asyncio.Protocol):
             self._transport.identify(request.caller_id)
         elif self._transport.is_new and request.caller_id.kind is CallerKind.ANONYMOUS:
             self._transport.is_new = _is_urgent(request)
-        self.task = self._transport.create_task(self._serve(request))
+        may_skip_task = request.is_complete and request.keeps_alive and self._drained is None
+        if may_skip_task and self._handle_at_once(self, request):
+            self._request, self.quiet_since = None, self._loop.time()
+        else:
+            self.task = self._transport.create_task(self._serve(request))
 
     async def read_body(self, request: Request, check_size: Callable[[int], None]) -> bytes:
         """Wait for a body, and decompress it. `check_size` gets its size so far, as in `Request.read`.

@@ -13,8 +13,9 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
-from tallymark import AsyncClient, Reason, Taken
+from tallymark import AsyncClient, Feature, Reason, Taken
 from tallymark.answers.failures import unknown_metric
+from tallymark.limits.take_calls import TakeRequest
 from tallymark_api import limits
 from tallymark_api.requests.route import ApiContext, Need, Permit
 from tallymark_api.server.permissions import check, check_rights
@@ -51,23 +52,40 @@ def show_proxys_key(request: Request) -> None:
         headers.popall("Authorization", None)
 
 
+class _Terms(NamedTuple):
+    """What the gate has worked out for a sub-request. It holds for an equal one, until `until_ns`, while the key's rights and the feature stay."""
+
+    grants: Grants
+    feature: Feature
+    take: TakeRequest
+    cost: int  # of the take, in the feature's amounts
+    policy: bytes = b""  # the header's line
+    until_ns: int = 0
+
+
 class Gate:
     """Decides the sub-requests of one API instance. Close it at the end.
 
     Args:
+        context: of the API.
         client: a node's client with no caller's rights, which takes for all proxies. It connects at its first call.
-        has_outbox: whether it has one. If not, the server decides each take, and nothing is allowed in an outage: a take that
-            waited in memory would be lost with the process.
         monotonic_ns: the time.
+        has_outbox: whether the client has one. If not, the server decides each take, and nothing is allowed in an outage: a take
+            that waited in memory would be lost with the process.
     """
 
-    def __init__(self, client: AsyncClient, monotonic_ns: Callable[[], int], *, has_outbox: bool) -> None:
+    def __init__(
+        self, context: ApiContext, client: AsyncClient, monotonic_ns: Callable[[], int], *, has_outbox: bool
+    ) -> None:
+        self._context = context
         self._client = client
         client._connects_itself = True
+        client._share_takes_min = limits.GATE_SHARE_TAKES_MIN
         self._has_outbox = has_outbox
         self._monotonic_ns = monotonic_ns
         # By account and feature: until when the entry holds, and all that the account has in its window, if that is known.
         self._quotas: dict[tuple[int | str, str], tuple[int, int | None]] = {}
+        self._from_shares: dict[tuple[object, ...], _Terms] = {}  # the sub-requests that a share has answered
 
     def resume(self) -> None:
         """Send what earlier processes have left in the outbox."""
@@ -77,57 +95,93 @@ class Gate:
         """Store the takes, and release the shares."""
         await self._client.close(timeout=timeout)
 
-    async def answer(self, context: ApiContext, request: Request, grants: Grants) -> Verdict:
+    def allow_again(self, request: Request, grants: Grants, now_ns: int) -> bytes | None:
+        """Allow a sub-request that equals an earlier one from a share, and return the response's headers; None if `answer` has to decide.
+
+        Raises:
+            TallymarkError: as `track`.
+        """
+        name = _name_of(request)
+        if (terms := self._from_shares.get(name)) is None:
+            return None
+        known, feature, (account, code, unit, _, _, properties, _), _, policy, until_ns = terms
+        takes = self._client._local_takes
+        if (
+            known is grants
+            and now_ns < until_ns
+            and self._context.metrics.known_feature_of(code) is feature
+            and takes is not None
+            and (taken := takes.take(account, code, unit, properties)) is not None
+        ):
+            return self._limit_line(taken, terms) + policy
+        del self._from_shares[name]
+        return None
+
+    async def answer(self, request: Request, grants: Grants) -> Verdict:
         """Take a unit, or refuse.
 
         Raises:
             ProblemError, TallymarkError: the sub-request is invalid, or the proxy's key doesn't cover it.
         """
-        check_rights(grants, _PERMIT)
-        code = unquote(request.raw_path[len(PREFIX) :].partition("/")[0])
-        account, properties = _account(request), _properties(request)
-        is_open = _allows_otherwise(request)
-        if grants.accounts is not None or grants.metrics is not None:
-            await check(context, grants, [Need(_PERMIT.rights, [account], [code])])
-        if (schema := await context.metrics.lookup(code)) is None:
-            raise unknown_metric(code)
-        if (feature := await context.metrics.feature_of(code)) is None:
-            raise _no_feature(code)
-        unit, client, has_outbox = 10 ** (schema.places or 0), self._client, self._has_outbox
-        taken = await client.take(
-            account,
-            code,
-            unit,
-            properties=properties,
-            timeout=limits.GATE_SECONDS,
-            otherwise=is_open and has_outbox,
-            local=has_outbox,
+        terms, client = await self._terms_of(request, grants), self._client
+        otherwise = _allows_otherwise(request) and self._has_outbox
+        account, code, unit, _, _, properties, _ = terms.take
+        local = (
+            client._start_local_takes().take(account, code, unit, properties) if self._has_outbox else None
         )
+        ask = client._take_beside_shares if self._has_outbox else client._take_one
+        taken = local or await ask(terms.take, otherwise, limits.GATE_SECONDS)
         if not taken.is_certain:
             if taken.allowed:
                 return Verdict(200, b"")
             raise problem(503, "unavailable", "the limit can't be checked at present")
         if taken.reason is Reason.NO_FEATURE:
             raise _no_feature(code)
-        lines = b""
-        cost = unit * next(draw for draw in feature.draws if draw.metric == code).rate_of(properties)
-        if taken.cap is not None:
-            lines = _limit_line(taken.cap, 0, taken.retry_after)
-        elif taken.left is not None and cost:
-            lines = _limit_line(feature.code, taken.left // cost, _seconds_to_reset(taken, context))
-            if (quota := await self._quota(account, feature.code, taken.left)) is not None:
-                lines += b'RateLimit-Policy: "%b";q=%d\r\n' % (
-                    feature.code.encode(),
-                    min(quota // cost, _NUMBER_MAX),
-                )
+        policy = b""
+        if taken.cap is None and taken.left is not None and terms.cost:
+            quota = await self._quota(account, terms.feature.code, taken.left)
+            policy = (
+                b""
+                if quota is None
+                else _line(b"RateLimit-Policy", terms.feature.code, b"q", quota // terms.cost)
+            )
+        if local is not None:
+            if len(self._from_shares) >= limits.GATE_REMEMBERED_MAX:
+                self._from_shares.clear()
+            until_ns = self._monotonic_ns() + SECOND_NS
+            self._from_shares[_name_of(request)] = terms._replace(policy=policy, until_ns=until_ns)
+        lines = self._limit_line(taken, terms) + policy
         return Verdict(200, lines) if taken.allowed else _refusal(taken, lines)
+
+    async def _terms_of(self, request: Request, grants: Grants) -> _Terms:
+        check_rights(grants, _PERMIT)
+        code, account, properties = unquote(_metric_in(request)), _account(request), _properties(request)
+        await check(self._context, grants, [Need(_PERMIT.rights, [account], [code])])
+        if (schema := await self._context.metrics.lookup(code)) is None:
+            raise unknown_metric(code)
+        if (feature := await self._context.metrics.feature_of(code)) is None:
+            raise _no_feature(code)
+        unit = 10 ** (schema.places or 0)
+        rate = next(draw for draw in feature.draws if draw.metric == code).rate_of(properties)
+        return _Terms(grants, feature, TakeRequest(account, code, unit, None, None, properties), unit * rate)
+
+    def _limit_line(self, taken: Taken, terms: _Terms) -> bytes:
+        """Return the header `RateLimit`, which counts requests; nothing if there is no limit."""
+        if not taken.allowed:
+            return _line(b"RateLimit", taken.cap or terms.feature.code, b"r", 0, taken.retry_after)
+        if taken.left is None or not terms.cost:
+            return b""
+        seconds = None
+        if taken.resets_at is not None:
+            seconds = max(int(taken.resets_at.timestamp()) - self._context.now_ns() // SECOND_NS, 1)
+        return _line(b"RateLimit", terms.feature.code, b"r", taken.left // terms.cost, seconds)
 
     async def _quota(self, account: int | str, feature: str, left: int) -> int | None:
         """Return all that an account has in its window. One request asks the server, and the others use the last answer meanwhile."""
         subject, now_ns = (account, feature), self._monotonic_ns()
         until_ns, quota = self._quotas.get(subject, (0, None))
         if now_ns >= until_ns or (quota is not None and quota < left):
-            if len(self._quotas) >= limits.GATE_QUOTAS_MAX:
+            if len(self._quotas) >= limits.GATE_REMEMBERED_MAX:
                 self._quotas.clear()
             until_ns, quota = (
                 now_ns + limits.GATE_QUOTA_SECONDS * SECOND_NS,
@@ -143,6 +197,22 @@ class Gate:
             quota = None if found.left is None else found.left + found.used + found.held
             self._quotas[subject] = until_ns, quota
         return quota
+
+
+def _metric_in(request: Request) -> str:
+    return request.raw_path[len(PREFIX) :].partition("/")[0]
+
+
+def _name_of(request: Request) -> tuple[object, ...]:
+    """Return all that the gate reads of a sub-request, besides its key."""
+    headers = request.headers
+    accounts = headers.getall("Tallymark-Account", ())
+    return (
+        _metric_in(request),
+        headers.get("Tallymark-Properties"),
+        headers.get("Tallymark-Otherwise"),
+        *accounts,
+    )
 
 
 def _account(request: Request) -> int | str:
@@ -184,16 +254,10 @@ def _no_feature(code: str) -> Exception:
     )
 
 
-def _seconds_to_reset(taken: Taken, context: ApiContext) -> int | None:
-    if not taken.allowed or taken.resets_at is None:
-        return taken.retry_after
-    return max(int(taken.resets_at.timestamp()) - context.now_ns() // SECOND_NS, 1)
-
-
-def _limit_line(name: str, remaining: int, seconds: int | None) -> bytes:
-    """Return the header of draft-ietf-httpapi-ratelimit-headers. The codes of features and caps need no escapes."""
+def _line(header: bytes, policy: str, key: bytes, count: int, seconds: int | None = None) -> bytes:
+    """Return a header of draft-ietf-httpapi-ratelimit-headers. The codes of features and caps need no escapes."""
     reset = b"" if seconds is None else b";t=%d" % seconds
-    return b'RateLimit: "%b";r=%d%b\r\n' % (name.encode(), min(remaining, _NUMBER_MAX), reset)
+    return b'%b: "%b";%b=%d%b\r\n' % (header, policy.encode(), key, min(count, _NUMBER_MAX), reset)
 
 
 def _refusal(taken: Taken, lines: bytes) -> Verdict:

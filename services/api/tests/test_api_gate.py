@@ -1,0 +1,192 @@
+"""`/v1/gate/METRIC`, asked as proxies ask it."""
+
+import asyncio
+import contextlib
+import random
+import re
+
+import aiohttp
+import pytest
+from msgspec.structs import replace
+
+from tallymark import AggType, Allowance, AsyncClient, Cap, Draw, Feature, MetricSchema
+from tallymark_api import limits
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_node.move import switch as switching
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_runtime.cluster.move_switch import Stage, Switch
+from tallymark_runtime.coordinator.remote import RemoteCoordinator
+from tallymark_runtime.system.clock import RealClock
+
+ADMIN = "an administrator's key for tests"
+API = Feature("api", [Draw("requests")], default=Allowance(100_000))
+
+
+class Proxy:
+    def __init__(self, node, client, http):
+        self.node, self.client, self.http, self.key = node, client, http, ADMIN
+
+    async def ask(self, account="acme", path="requests", method="GET", headers=(), **own):
+        own = {"account": account, "key": self.key, **own}
+        sent = [*((f"Tallymark-{name.title()}", value) for name, value in own.items() if value), *headers]
+        async with self.http.request(method, f"/v1/gate/{path}", headers=sent) as response:
+            return response.status, response.headers, await response.text()
+
+    async def use_a_share(self):
+        """Ask until a share answers, and return how often."""
+        count = 0
+        async with asyncio.timeout(20):
+            while not count or not self.node.http._service._gate._from_shares:
+                assert (await self.ask())[0] == 200
+                count += 1
+        return count
+
+    async def total(self, expected, metric="requests"):
+        async with asyncio.timeout(20):
+            while (found := (await self.client.query("acme", metric, ALL_TIME)).total) < expected:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return found
+
+    @contextlib.asynccontextmanager
+    async def outage(self):
+        """The cluster takes no calls, and the API runs."""
+        coordinator = RemoteCoordinator(self.node.store_address, rng=random.Random(1))
+        async with switching.closed(coordinator, Switch(Stage.NONE, "new", "/new"), RealClock()):
+            yield
+        await coordinator.close()
+
+
+@contextlib.asynccontextmanager
+async def running(folder, **settings):
+    async with (
+        dev.running(Settings(port=0, data_dir=str(folder), **settings)) as node,
+        AsyncClient(node.address, key=settings.get("admin_key")) as client,
+        aiohttp.ClientSession(f"http://{node.api_address}") as http,
+    ):
+        await client.metrics.create(MetricSchema(code="requests"))
+        await client.features.create(API)
+        proxy = Proxy(node, client, http)
+        proxy.key = settings.get("admin_key")
+        yield proxy
+
+
+@pytest.fixture
+async def proxy(tmp_path):
+    async with running(tmp_path, admin_key=ADMIN) as found:
+        yield found
+
+
+async def test_the_customers_own_request_changes_nothing(proxy):
+    """Envoy passes on its method and path, and Caddy its query and all headers."""
+    headers = {
+        "Origin": "https://app.example.com", "Sec-Fetch-Site": "cross-site", "Host": "api.example.com",
+        "Authorization": "Basic YTpi", "Idempotency-Key": "same", "Tallymark-Cluster": "other",
+    }  # fmt: skip
+    for method in ("GET", "POST", "OPTIONS", "HEAD"):
+        status, found, text = await proxy.ask(
+            path="requests/v1/orders?value=0", method=method, headers=headers.items()
+        )
+        assert (status, text) == (200, "")
+    assert re.fullmatch(r'"api";r=99996;t=\d+', found["RateLimit"])
+    assert found["RateLimit-Policy"] == '"api";q=100000'
+    assert await proxy.total(4) == 4
+
+
+async def test_a_wrong_sub_request_takes_nothing(proxy):
+    await proxy.client.metrics.create(MetricSchema(code="plain"))
+    keys = proxy.client.keys
+    await keys.require()
+    reading, other = await keys.create("r", ["read"]), await keys.create("o", ["ingest"], accounts=["rival"])
+    for status, text, asked in [
+        (401, "has no account", {"account": ""}),
+        (401, "requires a key", {"key": ""}),
+        (403, "ingest", {"key": reading.secret}),
+        (403, "account", {"key": other.secret}),
+        (400, "is repeated", {"headers": [("Tallymark-Account", "rival")]}),
+        (400, "neither a number", {"account": "007"}),
+        (400, "Tallymark-Properties", {"properties": "member"}),
+        (400, "allow or refuse", {"otherwise": "maybe"}),
+        (400, "draws on no feature", {"path": "plain"}),
+        (404, "misspelt", {"path": "misspelt"}),
+    ]:
+        found = await proxy.ask(**asked)
+        assert (found[0], text in found[2]) == (status, True), found
+    assert await proxy.total(0) == 0
+
+
+async def test_without_keys_no_page_can_take(tmp_path):
+    async with running(tmp_path) as proxy:
+        preflight = {"Origin": "https://other.example", "Access-Control-Request-Method": "GET"}
+        status, headers, _ = await proxy.ask("", method="OPTIONS", headers=preflight.items())
+        assert (status, "Access-Control-Allow-Origin" in headers) == (401, False)
+        assert (await proxy.ask(headers=[("Host", "rebound.example")]))[0] == 403
+        assert (await proxy.ask(headers=[("Authorization", "Bearer the customer's")]))[0] == 200
+
+
+async def test_the_headers_count_requests_and_name_the_cap(proxy):
+    """A request is one unit, which costs 4 credits of 10."""
+    await proxy.client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM, decimals=2))
+    caps = [Cap("member", 400, "day", per="member")]
+    await proxy.client.features.create(
+        Feature("credits", [Draw("jobs", 4)], Allowance(1_000, every=None), caps=caps)
+    )
+    answers = [
+        await proxy.ask(path="jobs", properties=f"member={name}") for name in ("ann", "ann", "b%C3%B6", "cy")
+    ]
+    assert [
+        (status, headers["RateLimit"].partition(";t=")[0], "Retry-After" in headers)
+        for status, headers, _ in answers
+    ] == [
+        (200, '"credits";r=1', False),
+        (429, '"member";r=0', True),
+        (200, '"credits";r=0', False),
+        (429, '"credits";r=0', False),
+    ]
+    assert answers[0][1]["RateLimit-Policy"] == '"credits";q=2'
+    assert await proxy.total(2, "jobs") == 2
+
+
+async def test_shares_answer_pipelined_requests_until_the_key_is_revoked(proxy):
+    key = await proxy.client.keys.create("proxy", ["ingest"])
+    proxy.key = key.secret
+    count = await proxy.use_a_share()
+    reader, writer = await asyncio.open_connection(*proxy.node.api_address.split(":"))
+    head = f"GET /v1/gate/requests HTTP/1.1\r\nHost: a\r\nTallymark-Account: acme\r\nTallymark-Key: {key.secret}\r\n"
+    writer.write((f"{head}\r\n" * 299 + f"{head}Connection: close\r\n\r\n").encode())
+    assert (await reader.read()).count(b"HTTP/1.1 200 OK") == 300
+    writer.close()
+    await proxy.client.keys.revoke("proxy")
+    async with asyncio.timeout(1):
+        while (await proxy.ask())[0] == 200:
+            count += 1
+    assert await proxy.total(count + 300) == count + 300
+
+
+@pytest.mark.ci
+async def test_a_lower_allowance_ends_the_shares(proxy):
+    await proxy.use_a_share()
+    await proxy.client.features.update(replace(API, default=Allowance(1)))
+    async with asyncio.timeout(10):
+        while (await proxy.ask())[0] == 200:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.ci
+async def test_requests_in_an_outage_are_counted_later_or_refused(tmp_path, monkeypatch):
+    async with running(tmp_path) as proxy:
+        assert (await proxy.ask())[0] == 200
+        monkeypatch.setattr(limits, "GATE_SECONDS", 0.1)
+        async with proxy.outage():
+            allowed, refused = await proxy.ask(), await proxy.ask(otherwise="refuse")
+            proxy.node.http._service._gate._has_outbox = False  # as the role `api` without the setting
+            assert (await proxy.ask())[0] == 503
+        assert (allowed[0], "RateLimit" in allowed[1], refused[0], refused[1]["Retry-After"]) == (
+            200,
+            False,
+            503,
+            "1",
+        )
+        assert await proxy.total(2) == 2
+        events = [event async for event in proxy.client.list_events("acme", 0, 2**62, metric_code="requests")]
+        assert [event.properties for event in events] == [{}, {"tallymark.unchecked": "true"}]

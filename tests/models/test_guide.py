@@ -1,0 +1,36 @@
+"""guides/model-calls.md, against the stand-in."""
+
+import asyncio
+
+import pytest
+
+from tallymark import AsyncClient
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tests.clients.javascript import PACKAGE, ROOT
+from tests.scenarios.snippets import run_in_process, run_page
+
+from .test_javascript_clients import link_packages
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize("language", [pytest.param("python", marks=pytest.mark.ci), "js"])
+async def test_the_page_bills_a_call(language, providers, tmp_path, monkeypatch):
+    """The stand-in counts 8 tokens of input and 5 of output, which cost $0.75 and $4.50 a million, and 20% more."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{providers[1]}/v1")
+    monkeypatch.setenv("OPENAI_API_KEY", "k")
+    if language == "js":
+        link_packages(tmp_path)
+    page, outputs = (ROOT / "docs/guides/model-calls.md").read_text(encoding="utf-8"), []
+
+    async def command(*arguments):
+        outputs.append(await run_in_process(*arguments))
+
+    async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node, asyncio.timeout(120):
+        await run_page(page, language, node, tmp_path, PACKAGE, command)
+        async with AsyncClient(node.address) as client:
+            assert (await client.entitlement("acme", "ai")).used == 8 * 900 + 5 * 5_400
+    assert "$4.9999658" in outputs[-2]
+    assert "$0.0000342" in outputs[-1]
