@@ -7,7 +7,7 @@ import { createOpenAI } from "@ai-sdk/openai";
 import Anthropic from "@anthropic-ai/sdk";
 import { generateText, stepCountIs, streamText, tool } from "ai";
 import OpenAI from "openai";
-import { billedTo, Client, LimitReachedError } from "tallymark";
+import { billedTo, Client, LimitReachedError, UnavailableError } from "tallymark";
 import { z } from "zod";
 
 const [scene, address, url] = process.argv.slice(2);
@@ -61,6 +61,12 @@ const scenes = {
     }
     await assert.rejects(billedTo("acme", () => openai.responses.create({ model: "gpt-9", input: "" })), /no rate .* 'gpt-9'/);
     await assert.rejects(billedTo("acme", () => openai.images.generate({ prompt: "a cat" })), /can't count POST/);
+    const asked = { messages: [{ role: "user", content: PROMPT }], max_tokens: 5_000 };
+    for (const helper of [() => anthropic.messages.stream({ model: CLAUDE, ...asked }), () => openai.chat.completions.stream({ model: GPT, ...asked })]) {
+      await assert.rejects(billedTo("acme", helper).done(), ({ cause }) => cause instanceof LimitReachedError);
+    }
+    const away = new Client(process.env.AWAY).meteredFetch("ai", { timeoutMs: 100 });
+    await assert.rejects(billedTo("acme", () => generateText({ model: createOpenAI({ ...options, fetch: away })(GPT), prompt: PROMPT })), UnavailableError);
     assert.throws(() => client.meteredFetch("ai", { fetch }), /count twice/);
     assert.throws(() => client.meteredFetch("ai", { account: "acme" }), /no option account/);
   },

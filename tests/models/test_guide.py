@@ -1,4 +1,4 @@
-"""guides/model-calls.md, against the stand-in."""
+"""guides/model-calls.md and reference/model-calls.md, against the stand-in."""
 
 import asyncio
 
@@ -32,5 +32,9 @@ async def test_the_page_bills_a_call(language, providers, tmp_path, monkeypatch)
         await run_page(page, language, node, tmp_path, PACKAGE, command)
         async with AsyncClient(node.address) as client:
             assert (await client.entitlement("acme", "ai")).used == 8 * 900 + 5 * 5_400
+            if language == "js":
+                reference = (ROOT / "docs/reference/model-calls.md").read_text(encoding="utf-8")
+                await run_page(reference, language, node, tmp_path, PACKAGE)
+                assert (await client.entitlement("acme", "ai")).used == 2 * (8 * 900 + 5 * 5_400)
     assert "$4.9999658" in outputs[-2]
     assert "$0.0000342" in outputs[-1]

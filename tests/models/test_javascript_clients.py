@@ -21,12 +21,19 @@ def link_packages(folder):
 
 
 @pytest.fixture
-def play(world, tmp_path):
+def play(world, tmp_path, unused_tcp_port):
     link_packages(tmp_path)
     shutil.copy(Path(__file__).parent / "callers.mjs", tmp_path)
     api = f"http://{world.node.api_address}"
     return lambda scene: run(
-        "node", "callers.mjs", scene, api, world.url, cwd=tmp_path, AI_SDK_LOG_WARNINGS="false"
+        "node",
+        "callers.mjs",
+        scene,
+        api,
+        world.url,
+        cwd=tmp_path,
+        AI_SDK_LOG_WARNINGS="false",
+        AWAY=f"http://127.0.0.1:{unused_tcp_port}",
     )
 
 
@@ -40,7 +47,7 @@ async def test_each_token_counts_once_and_the_bill_is_the_providers_invoice(worl
 async def test_a_refusal_is_thrown_at_once_and_before_the_model_is_called(world, play):
     await world.client.grant("acme", "ai", DOLLAR // 100, every="month")
     await play("refused")
-    assert (await world.client.refusals("acme", "ai")).count == 12
+    assert (await world.client.refusals("acme", "ai")).count == 14
     assert not world.providers.requests
 
 

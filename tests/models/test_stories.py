@@ -42,7 +42,6 @@ pytestmark = pytest.mark.long
 MINI, HAIKU = "gpt-4o-mini", "claude-haiku-4-5"
 ADMIN = "an administrator's key for tests"
 JANUARY = "2041-01-01"
-FORBIDDEN = (400, 403)  # the gate neither serves nor blames the limit
 
 
 def usd(text):
@@ -432,9 +431,9 @@ async def test_keys_spend_only_for_their_accounts_and_metrics(live):
     assert len(live.providers.requests) == 1
 
     assert await live.gates(50, "globex", key=of_proxy) == {200: 50}  # enough for a share
-    assert await live.gate("globex", key=of_acme) in FORBIDDEN
+    assert await live.gate("globex", key=of_acme) == 400
     assert await live.gate("acme", key=of_acme) == 200
-    assert await live.gate("acme", "ai_input_tokens", key=of_proxy) in FORBIDDEN
+    assert await live.gate("acme", "ai_input_tokens", key=of_proxy) == 400
     assert (await live.left("acme"), await live.left("globex")) == (usd("0.80"), DOLLAR)
     assert await live.requests("globex", 50) == 50
 
@@ -461,7 +460,7 @@ async def test_a_customer_token_reads_its_own_dollars_and_spends_nothing(live):
     body = {"account": "acme", "feature": "ai", "amount": "0.10", "id": "mine"}
     async with live.http.post("/v1/reservations", json=body, headers=headers) as response:
         assert response.status == 403
-    assert await live.gate(key=token) in FORBIDDEN
+    assert await live.gate(key=token) == 400
     assert (await live.left(), await live.requests("acme", 0)) == (usd("0.80"), 0)
 
 

@@ -33,6 +33,7 @@ TESTED_ELSEWHERE = {
     "guides/proxy.md": "tests/scenarios/test_proxy_page.py",
     "guides/test-your-billing.md": "tests/scenarios/test_testing_page.py",
     "reference/javascript.md": "tests/clients/test_javascript.py",
+    "reference/model-calls.md": "tests/models/test_guide.py",
     "reference/webhooks.md": "services/alerts/tests/test_alerts_webhook_end_to_end.py",
 }
 

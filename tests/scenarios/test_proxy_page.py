@@ -132,6 +132,7 @@ async def test_a_proxy_serves_the_limit_and_then_refuses(site, name):
     assert len(site.seen) == 3
     assert all(one["Authorization"] == ACME["Authorization"] for one in site.seen)
     assert site.key not in str(site.seen)
+    assert "rival" not in [one.get("Tallymark-Account") for one in site.seen]
     assert (await site.total("acme", 3), await site.total("rival", 0)) == (3, 0)
 
 
@@ -147,6 +148,7 @@ async def test_nginx_can_serve_while_tallymark_is_away(site):
     serving = ("# error_page 502", "error_page 502")
     async with site.behind("nginx", serving, api=f"127.0.0.1:{proxies.free_port()}") as http:
         assert (await ask(http, ACME, method="POST", data=b"an order"))[::2] == (200, b"an order")
+        assert (await ask(http, {}))[0] == 401
     await site.client.grant("acme", "api", 0, every="month")
     async with site.behind("nginx", serving) as http:
         assert (await ask(http, ACME))[0] == 429
@@ -155,7 +157,7 @@ async def test_nginx_can_serve_while_tallymark_is_away(site):
 @pytest.mark.ci
 async def test_an_internal_redirect_of_nginx_takes_once(site):
     await site.client.grant("acme", "api", 2, every="year")
-    backend = "proxy_pass http://127.0.0.1:3000;"
+    backend = "proxy_pass http://127.0.0.1:3000; proxy_set_header Tallymark-Account $account;"
     tries = "location / { try_files $uri /second; } location /second { try_files $uri @app; }"
     redirects = (f"location / {{ {backend} }}", f"{tries} location @app {{ {backend} }}")
     async with site.behind("nginx", redirects) as http:

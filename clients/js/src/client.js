@@ -303,7 +303,11 @@ export class Client {
   async #reserveModelCall({ account, feature, request: { model, tier, most }, properties, seconds, timeoutMs }, usageOf) {
     if (this.#isClosed) throw invalid("the client is closed");
     const quote = await this.request("POST", "/v1/model-calls/quote", { document: { feature, model, tier, most, properties }, timeoutMs });
-    const { id } = await this.#holdOrRelease(account, feature, quote.amount, { seconds, properties }, timeoutMs);
+    const { id } = await this.#holdOrRelease(account, feature, quote.amount, { seconds, properties }, timeoutMs).catch((error) => {
+      const inUnit = (amount) => (quote.unit === "USD" ? `$${amount}` : `${amount} ${quote.unit ?? ""}`.trim());
+      if (error instanceof LimitReachedError && !error.cap) error.message = `the account has ${inUnit(error.left)} of '${feature}' left, and this call can cost ${inUnit(quote.amount)}`;
+      throw error;
+    });
     const end = () => {
       if (!this.#blocks.delete(end)) return undefined;
       const { used, estimated, properties: more } = usageOf(quote);

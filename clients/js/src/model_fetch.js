@@ -1,6 +1,6 @@
 // The `fetch` that puts a reservation around each attempt of OpenAI's and Anthropic's clients, and of Vercel's AI SDK.
 
-import { checkNone, invalid } from "./errors.js";
+import { checkNone, invalid, TallymarkError } from "./errors.js";
 import { Tally } from "./model_counts.js";
 import { isMetered, readRequest } from "./model_requests.js";
 import { currentPayer } from "./payers.js";
@@ -73,6 +73,8 @@ export function newMeteredFetch(reserve, feature, { fetch, requireAccount = true
       call = await begin(input, init, headers);
     } catch (error) {
       if (headers.has("x-stainless-lang")) return throwing(error);
+      // The AI SDK would take a cause such as ECONNREFUSED for a lost connection to the provider, and retry.
+      if (error instanceof TallymarkError) delete error.cause;
       throw error;
     }
     if (!call) return send(input, init);

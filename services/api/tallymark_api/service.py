@@ -109,6 +109,7 @@ class ApiService:
         self._executor = Executor(self._surroundings, guard, self._metrics, kept, self._long_answers, moving)
         self._around: ApiContext | None = None  # None until a gateway is connected to
         self._gate: gate.Gate  # as soon as `_around` is there
+        self._gate_faults = gate.Faults()
         self._listener: Listener | None = None
         self._connections: set[HttpConnection] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -307,7 +308,7 @@ class ApiService:
             status, lines, body = await self._gate.answer(request, grants)
         except Exception as error:
             headers = {"Content-Type": "application/problem+json"}
-            status, body, _ = _refusal(error, request, headers)
+            status, body, _ = _refusal(self._gate_faults.reported(error, began_ns), request, headers)
             lines = header_lines(headers)
         finally:
             self.counters.under_way -= 1

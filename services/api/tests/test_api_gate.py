@@ -9,8 +9,9 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
-from tallymark import AggType, Allowance, AsyncClient, Cap, Draw, Feature, MetricSchema
+from tallymark import AggType, Allowance, AsyncClient, Cap, Draw, Event, Feature, MetricSchema, Taken
 from tallymark_api import limits
+from tallymark_api.server.gate_queues import GateQueues
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.move import switch as switching
@@ -93,26 +94,28 @@ async def test_the_customers_own_request_changes_nothing(proxy):
     assert await proxy.total(4) == 4
 
 
-async def test_a_wrong_sub_request_takes_nothing(proxy):
+async def test_a_wrong_sub_request_takes_nothing(proxy, caplog):
     await proxy.client.metrics.create(MetricSchema(code="plain"))
     keys = proxy.client.keys
     await keys.require()
     reading, other = await keys.create("r", ["read"]), await keys.create("o", ["ingest"], accounts=["rival"])
     for status, text, asked in [
         (401, "has no account", {"account": ""}),
-        (401, "requires a key", {"key": ""}),
-        (403, "ingest", {"key": reading.secret}),
-        (403, "account", {"key": other.secret}),
+        (400, "send it as the header Tallymark-Key", {"key": ""}),
+        (400, "ingest", {"key": reading.secret}),
+        (400, "account", {"key": other.secret}),
         (400, "is repeated", {"headers": [("Tallymark-Account", "rival")]}),
         (400, "neither a number", {"account": "007"}),
         (400, "Tallymark-Properties", {"properties": "member"}),
         (400, "allow or refuse", {"otherwise": "maybe"}),
         (400, "draws on no feature", {"path": "plain"}),
-        (404, "misspelt", {"path": "misspelt"}),
+        (400, "misspelt", {"path": "misspelt"}),
+        (400, "is a feature", {"path": "api"}),
     ]:
         found = await proxy.ask(**asked)
         assert (found[0], text in found[2]) == (status, True), found
     assert await proxy.total(0) == 0
+    assert caplog.text.count("the gate refuses a proxy's sub-request: this cluster requires a key") == 1
 
 
 async def test_without_keys_no_page_can_take(tmp_path):
@@ -120,7 +123,7 @@ async def test_without_keys_no_page_can_take(tmp_path):
         preflight = {"Origin": "https://other.example", "Access-Control-Request-Method": "GET"}
         status, headers, _ = await proxy.ask("", method="OPTIONS", headers=preflight.items())
         assert (status, "Access-Control-Allow-Origin" in headers) == (401, False)
-        assert (await proxy.ask(headers=[("Host", "rebound.example")]))[0] == 403
+        assert (await proxy.ask(headers=[("Host", "rebound.example")]))[0] == 400
         assert (await proxy.ask(headers=[("Authorization", "Bearer the customer's")]))[0] == 200
 
 
@@ -190,3 +193,47 @@ async def test_requests_in_an_outage_are_counted_later_or_refused(tmp_path, monk
         assert await proxy.total(2) == 2
         events = [event async for event in proxy.client.list_events("acme", 0, 2**62, metric_code="requests")]
         assert [event.properties for event in events] == [{}, {"tallymark.unchecked": "true"}]
+
+
+@pytest.mark.ci
+async def test_an_outage_serves_a_queue_but_no_account_that_was_refused(tmp_path, monkeypatch):
+    async with running(tmp_path) as proxy:
+        await proxy.client.grant("spent", "api", 0, every="month")
+        assert [(await proxy.ask(account))[0] for account in ("spent", "acme")] == [429, 200]
+        monkeypatch.setattr(limits, "GATE_SECONDS", 0.1)
+        monkeypatch.setattr(limits, "GATE_TAKES_AT_ONCE", 2)
+        async with proxy.outage():
+            answers = await asyncio.gather(proxy.ask("spent"), *(proxy.ask() for _ in range(40)))
+        assert [status for status, _, _ in answers] == [429] + [200] * 40
+        assert await proxy.total(41) == 41
+        assert not (await proxy.client.entitlement("spent", "api")).overage
+
+
+async def test_a_flood_has_few_takes_decided_at_once_and_shares_their_refusal():
+    asked = []
+
+    async def ask(*_):
+        asked.append(answer := asyncio.get_running_loop().create_future())
+        return await answer
+
+    queues = GateQueues()
+    flood = [asyncio.create_task(queues.decide("greedy", ask, otherwise=True)) for _ in range(1_000)]
+    other = asyncio.create_task(queues.decide("quiet", ask, otherwise=True))
+    await asyncio.sleep(0)
+    assert len(asked) == limits.GATE_TAKES_AT_ONCE + 1
+    for answer in asked:
+        answer.set_result(Taken(allowed=answer is asked[-1], left=0, resets_at=None, reason=None))
+    assert await other
+    assert not any(await asyncio.gather(*flood))
+    assert len(asked) == limits.GATE_TAKES_AT_ONCE + 1
+
+
+@pytest.mark.ci
+async def test_an_erased_account_leaves_no_name_in_the_outbox(tmp_path):
+    async with running(tmp_path) as proxy:
+        await proxy.use_a_share()
+        await proxy.client.accounts.erase("acme")
+        gate = proxy.node.http._service._gate
+        gate._client.track(Event("acme", "requests"))  # as a take that was still waiting
+        await gate._client.flush()
+    assert not [path for path in (tmp_path / "api-outbox").iterdir() if b"acme" in path.read_bytes()]

@@ -113,3 +113,22 @@ def test_a_table_from_a_url(run, tmp_path, monkeypatch):
         finally:
             server.shutdown()
     assert rates_in(tmp_path)[1]["output_tokens"] == {"new": 9_000}
+
+
+def test_the_markup_holds_for_later_models(run, tmp_path):
+    run("rates gpt-4o-mini --markup 20 --dimension member")
+    assert "with a markup of 20%" in run("rates gpt-4o --dimension member")
+    assert rates_in(tmp_path)[1]["input_tokens"]["gpt-4o"] == 3_000
+    assert "exists without the dimension 'team'" in run("rates gpt-4o --dimension team", 2)
+    file = tmp_path / "tallymark.toml"
+    file.write_text(file.read_text().replace("a markup of 20%", ""))  # as `pull` writes it
+    assert "give --markup" in run("rates gpt-4o", 2)
+
+
+def test_apply_names_the_rate_that_changes(run, server):
+    run("rates gpt-4o-mini claude-haiku-4-5")
+    run(f"apply --yes --server {server}")
+    run("rates claude-haiku-4-5 --markup 10")
+    output = run(f"apply --check --server {server}", 1)
+    assert "draws[ai_input_tokens].rates.claude-haiku-4-5: 1000 -> 1100" in output
+    assert "gpt-4o-mini" not in output

@@ -16,8 +16,10 @@ from tallymark import (
     MetricSchema,
     Unit,
 )
+from tallymark_node import dev
 from tallymark_node.cli.amounts import InUnit, amount_text, parse_amount
 from tallymark_node.cli.rate_text import prices_text
+from tallymark_node.config import Settings
 from tallymark_protocol.messages import FeatureList, FeaturesResult, FeatureUpdate
 
 DOLLARS = Unit("USD", 9)
@@ -196,7 +198,11 @@ def test_alerts_show_the_unit(tally, client):
     assert all(text in listed for text in ("(1,600", "200", "1,800 credits"))
 
 
-def test_stripe_gets_no_billionths_of_a_dollar(client):
-    asked = {"secret": "sk_test_1", "kind": "stripe", "url": "http://127.0.0.1:9", "event_name": "dollars"}
-    with pytest.raises(InvalidRequestError, match="tiny fraction of 1 USD: set in_units"):
-        client.senders.create("tallymark.overage.ai", **asked)
+async def test_stripe_gets_no_billionths_of_a_dollar(tmp_path):
+    settings = Settings(port=0, data_dir=str(tmp_path), webhook_allow_private=True)
+    asked = {"secret": "sk_test_1", "kind": "stripe", "event_name": "dollars"}
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM))
+        await client.features.create(AI)
+        with pytest.raises(InvalidRequestError, match="tiny fraction of 1 USD: set in_units"):
+            await client.senders.create("tallymark.overage.ai", url=f"http://{node.api_address}", **asked)

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from tallymark import AsyncClient, Bill
@@ -94,7 +95,8 @@ async def by_http(client: AsyncClient, month: str, numbers: dict[str, str]) -> F
     while cursor is not None:
         params = bill_routes.BillParams(period=month, cursor=cursor, limit=7)
         answer = await bill_routes.list_bills(
-            ApiContext(client, None, None, None), Call({}, params, {}, b"", None, {})
+            ApiContext(client, SimpleNamespace(unit_name=lambda _: None), None, None),
+            Call({}, params, {}, b"", None, {}),
         )
         page = json.loads(b"".join(answer.document))
         for bill in page["bills"]:

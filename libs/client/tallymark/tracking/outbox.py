@@ -42,6 +42,7 @@ class Outbox:
         lock: is held during `append`.
 
     Attributes:
+        records_refusals: whether refused events that aren't kept go into a file.
         drops: a sentence for each spare file that has given way. The client's loop logs them, because a log handler may call `track`.
 
     Raises:
@@ -51,6 +52,7 @@ class Outbox:
     def __init__(self, folder: Path, bytes_max: int, writer: str, label: str, lock: threading.Lock) -> None:
         self.folder = folder
         self.label = label
+        self.records_refusals = True
         self.drops: deque[str] = deque()
         self._bytes_max = bytes_max
         self._segment_bytes = bytes_max // _SEGMENTS

@@ -91,7 +91,7 @@ def keep(outbox: Outbox | None, refusals: list[Refusal]) -> bool:
     try:
         for cause, lines in kept.items():
             outbox.keep(cause, b"".join(lines))
-        if final:
+        if final and outbox.records_refusals:
             outbox.add_refused(b"".join(final))
     except (OSError, UnavailableError):  # a full disk must not keep the outbox from draining
         _log.exception("%d refused events aren't written to the outbox", len(refusals))

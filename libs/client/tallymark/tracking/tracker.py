@@ -54,6 +54,7 @@ class TrackOptions(msgspec.Struct, frozen=True):
     on_refused: Callable[[RefusedEvent], object] | None = None
     wall_ns: Callable[[], int] = time.time_ns
     monotonic_ns: Callable[[], int] = boot_ns
+    records_refusals: bool = True  # whether the outbox has a file of the refused events that aren't kept
 
 
 class Signal:
@@ -137,6 +138,7 @@ class Tracker:
         self._outbox: Outbox | None = None
         if options.outbox is not None:
             self._outbox = Outbox(options.outbox, options.outbox_bytes, self._prefix, self._label, self.lock)
+            self._outbox.records_refusals = options.records_refusals
             self.notes = ShareNotes(self._outbox, options.wall_ns)
         self._queue: Queue = self._outbox or memory
         self._due, self._progress, self._orphans_due = Signal(), Signal(), Signal()

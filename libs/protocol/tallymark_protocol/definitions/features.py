@@ -337,7 +337,10 @@ def amount_decimals(metrics: Iterable[MetricSchema], unit: Unit | None) -> int |
 def check_amount(amount: int | None) -> None:
     """Check an amount. Raises InvalidRequestError."""
     if amount is not None and (type(amount) is not int or not 0 <= amount <= limits.VALUE_MAX):
-        raise InvalidRequestError(f"an amount must be a whole number from 0 to 2^63-1, not {amount!r:.40}")
+        raise InvalidRequestError(
+            f"an amount must be a whole number from 0 to 2^63-1, not {amount!r:.40}: "
+            "for a feature with decimals, such as dollars, it is the stored integer that `scale(amount, decimals)` returns"
+        )
 
 
 def _invalid(message: str) -> InvalidRequestError:

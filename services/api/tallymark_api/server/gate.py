@@ -7,7 +7,9 @@ preflight, which the gate refuses, so the customer's `Origin` does no harm.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
@@ -18,11 +20,13 @@ from tallymark.answers.failures import unknown_metric
 from tallymark.limits.take_calls import TakeRequest
 from tallymark_api import limits
 from tallymark_api.requests.route import ApiContext, Need, Permit
+from tallymark_api.server.gate_queues import GateQueues
 from tallymark_api.server.permissions import check, check_rights
 from tallymark_api.server.request import Request
 from tallymark_documents import values
-from tallymark_documents.problems import problem
-from tallymark_protocol.errors import TallymarkError
+from tallymark_documents.problems import Problem, ProblemError, problem, problem_of
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.errors import NotFoundError, TallymarkError
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.access import Grants, Right
 from tallymark_protocol.values.keys import KEY_PREFIX
@@ -33,6 +37,12 @@ NAME: Final = f"GET {PREFIX}{{metric}}"  # in telemetry
 _PERMIT: Final = Permit((Right.INGEST,))
 _NUMBER_MAX: Final = 10**15 - 1  # in a structured header (RFC 9651)
 _PROBLEM: Final = b"Content-Type: application/problem+json\r\n"
+_NO_ACCOUNT: Final = Problem(
+    title="An account is needed", status=401, code="not_allowed", detail="the request has no account"
+)
+_LOGGED_NS: Final = 10 * SECOND_NS  # from one warning about proxies to the next
+
+_log = logging.getLogger(__name__)
 
 
 class Verdict(NamedTuple):
@@ -50,6 +60,30 @@ def show_proxys_key(request: Request) -> None:
         headers["Authorization"] = f"Bearer {key}"
     elif not headers.get("Authorization", "").startswith(f"Bearer {KEY_PREFIX}"):
         headers.popall("Authorization", None)
+
+
+class Faults:
+    """Reports the faults of proxies' configurations. A proxy passes 401 and 403 on, and its customer would take them for its own fault."""
+
+    def __init__(self) -> None:
+        self._quiet_until_ns = 0
+
+    def reported(self, error: Exception, now_ns: int) -> Exception:
+        """Log an error if it is such a fault, and return the error for the response."""
+        if not isinstance(error, ProblemError | TallymarkError):
+            return error
+        found = problem_of(error)
+        if found is _NO_ACCOUNT or found.status not in {400, 401, 403, 404}:
+            return error
+        detail = found.detail.replace("`Authorization: Bearer tm_…`", "the header Tallymark-Key")
+        if now_ns >= self._quiet_until_ns:
+            self._quiet_until_ns = now_ns + _LOGGED_NS
+            _log.warning("the gate refuses a proxy's sub-request: %s", detail)
+        return ProblemError(
+            msgspec.structs.replace(
+                found, title="The proxy's sub-request is wrong", status=400, detail=detail
+            )
+        )
 
 
 class _Terms(NamedTuple):
@@ -81,6 +115,9 @@ class Gate:
         self._client = client
         client._connects_itself = True
         client._share_takes_min = limits.GATE_SHARE_TAKES_MIN
+        # The file of refused events would keep the names of erased accounts in the server's own folder.
+        client._track_options = msgspec.structs.replace(client._track_options, records_refusals=False)
+        self._queues = GateQueues()
         self._has_outbox = has_outbox
         self._monotonic_ns = monotonic_ns
         # By account and feature: until when the entry holds, and all that the account has in its window, if that is known.
@@ -123,14 +160,14 @@ class Gate:
         Raises:
             ProblemError, TallymarkError: the sub-request is invalid, or the proxy's key doesn't cover it.
         """
-        terms, client = await self._terms_of(request, grants), self._client
+        terms = await self._terms_of(request, grants)
         otherwise = _allows_otherwise(request) and self._has_outbox
-        account, code, unit, _, _, properties, _ = terms.take
-        local = (
-            client._start_local_takes().take(account, code, unit, properties) if self._has_outbox else None
+        account, code, _, _, _, properties, _ = terms.take
+        subject = (account, code, *(properties or {}).items())
+        local = self._take_locally(terms.take)
+        taken = local or await self._queues.decide(
+            subject, partial(self._ask, terms.take), otherwise=otherwise
         )
-        ask = client._take_beside_shares if self._has_outbox else client._take_one
-        taken = local or await ask(terms.take, otherwise, limits.GATE_SECONDS)
         if not taken.is_certain:
             if taken.allowed:
                 return Verdict(200, b"")
@@ -153,12 +190,29 @@ class Gate:
         lines = self._limit_line(taken, terms) + policy
         return Verdict(200, lines) if taken.allowed else _refusal(taken, lines)
 
+    def _take_locally(self, take: TakeRequest) -> Taken | None:
+        if not self._has_outbox:
+            return None
+        return self._client._start_local_takes().take(
+            take.account, take.metric_code, take.value, take.properties
+        )
+
+    async def _ask(self, take: TakeRequest, otherwise: bool, timeout: float) -> Taken:
+        """Have the cluster decide a take. It may refuse because of this gate's own shares, which then go back first."""
+        ask = self._client._take_beside_shares if self._has_outbox else self._client._take_one
+        return await ask(take, otherwise, timeout)
+
     async def _terms_of(self, request: Request, grants: Grants) -> _Terms:
         check_rights(grants, _PERMIT)
         code, account, properties = unquote(_metric_in(request)), _account(request), _properties(request)
         await check(self._context, grants, [Need(_PERMIT.rights, [account], [code])])
         if (schema := await self._context.metrics.lookup(code)) is None:
-            raise unknown_metric(code)
+            is_feature = self._context.metrics.has(grants_metric(code))
+            raise (
+                NotFoundError(f"{code!r} is a feature: name a metric that draws on it")
+                if is_feature
+                else unknown_metric(code)
+            )
         if (feature := await self._context.metrics.feature_of(code)) is None:
             raise _no_feature(code)
         unit = 10 ** (schema.places or 0)
@@ -222,7 +276,7 @@ def _account(request: Request) -> int | str:
             400, "invalid_argument", "the header Tallymark-Account is repeated: the proxy must replace it"
         )
     if not named[0]:
-        raise problem(401, "not_allowed", "the request has no account")
+        raise ProblemError(_NO_ACCOUNT)
     return values.account(named[0])
 
 

@@ -23,13 +23,15 @@ from tallymark_node.cli.definitions.entries import (
     webhook_entry,
 )
 from tallymark_node.cli.definitions.file import keys_of, tables_of
-from tallymark_node.cli.definitions.toml_text import value_text
+from tallymark_node.cli.definitions.toml_text import path_text, value_text
 from tallymark_node.cli.effects import many, migration_advice
 from tallymark_protocol.definitions.plans import is_same_definition
 
 Action = Literal["create", "update", "delete", "keep"]
 T = TypeVar("T")
 _DEFAULT: Final = "the default"  # what a default plan holds; no Stripe price has a space
+
+_RATES_IN_LINE: Final = 4  # of a feature, in its differences
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -180,13 +182,22 @@ def _holders_first(
 
 
 def _texts_of(table: Mapping[str, Any]) -> dict[str, str]:
-    """Return the text of each key of an entry. Each cap stands apart, under its code."""
+    """Return the text of each key of an entry. Each cap stands apart, under its code, and so does each of many rates."""
     found = {}
     for key, value in keys_of(table).items():
         if key.rpartition(".")[2] == "caps" and isinstance(value, list):
             for cap in value:
                 terms = {name: term for name, term in cap.items() if name != "code"}
                 found[f"{key}[{cap['code']}]"] = value_text(terms)
+        elif (
+            key == "draws"
+            and sum(len(one.get("rates", ())) for one in value if isinstance(one, dict)) > _RATES_IN_LINE
+        ):
+            for draw in (one if isinstance(one, dict) else {"metric": one} for one in value):
+                terms = {name: term for name, term in draw.items() if name not in {"metric", "rates"}}
+                found[f"draws[{draw['metric']}]"] = value_text(terms)
+                for name, rate in draw.get("rates", {}).items():
+                    found[f"draws[{draw['metric']}].{path_text(('rates', name))}"] = value_text(rate)
         else:
             found[key] = value_text(value)
     return found

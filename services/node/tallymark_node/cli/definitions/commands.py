@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient
     from tallymark_node.cli.definitions.changes import Change
     from tallymark_node.cli.definitions.file import DefinitionsFile
-    from tallymark_node.cli.definitions.model_prices import ModelRates
 
 TEMPLATES: Final = ("api", "ai", "seats")
 _DEFAULT_FILE: Final = "tallymark.toml"
@@ -138,7 +137,18 @@ async def apply(options: Options, path: Path, check: bool, yes: bool) -> int:
 @definitions.command(short_help="Write the prices of language models into tallymark.toml.")
 @click.argument("models", metavar="[NAME=]MODEL...", nargs=-1, required=True)
 @click.option("--feature", default="ai", show_default=True, help="Feature that counts the dollars.")
-@click.option("--markup", default="0", metavar="PERCENT", help="Add this much to the providers' prices.")
+@click.option(
+    "--markup",
+    metavar="PERCENT",
+    help="Add this much to the providers' prices. Default: as in the last run, or 0.",
+)
+@click.option(
+    "--dimension",
+    "dimensions",
+    multiple=True,
+    metavar="KEY",
+    help="Let the new metrics be grouped by this property, such as member; repeatable.",
+)
 @click.option(
     "--budget", metavar="DOLLARS", help="Set the feature's default allowance: monthly, with a hard limit."
 )
@@ -154,7 +164,8 @@ async def rates(
     options: Options,
     models: tuple[str, ...],
     feature: str,
-    markup: str,
+    markup: str | None,
+    dimensions: tuple[str, ...],
     budget: str | None,
     provider: str | None,
     latest: bool,
@@ -173,27 +184,33 @@ async def rates(
 
     from tallymark_node import output
     from tallymark_node.cli.definitions.model_prices import price_table, rates_of
-    from tallymark_node.cli.definitions.model_rates import price_text
+    from tallymark_node.cli.definitions.model_rates import markup_in, price_text, with_rates
     from tallymark_protocol.rules.model_calls import CACHE_READ, CACHE_WRITE, INPUT, OUTPUT
     from tallymark_runtime.system.clock import RealClock
 
-    percent = Decimal(_plain_number("--markup", markup.removesuffix("%"), sign="-?"))
+    before = _text_or_new(path)
+    if markup is None:
+        percent = markup_in(str(path), before, feature)
+    else:
+        percent = Decimal(_plain_number("--markup", markup.removesuffix("%"), sign="-?"))
     if percent <= -100:
         raise click.UsageError("--markup must be above -100")
     dollars = None if budget is None else _plain_number("--budget", budget.removeprefix("$"))
     table, source = price_table(url or (DEFAULT_UPDATE_URL if latest else None))
     now = dt.datetime.fromtimestamp(RealClock().now_ns() // 10**9, dt.UTC)
     found = [rates_of(table, model, provider, percent, now) for model in models]
-    written = _write_rates(path, feature, found, dollars)
+    text = with_rates(
+        str(path), before, feature, found, markup=percent, budget=dollars, dimensions=dimensions
+    )
+    _write_new(path, text, "", replaces=True)
+    written = [path, *_write_schema(path)]
     if options.as_json:
         output.document(
             {"written": [*map(str, written)], "table": source, "models": [one._asdict() for one in found]}
         )
         return
     kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE)
-    output.line(
-        f"per million tokens, from {source}" + (f", with a markup of {percent}%:" if percent else ":")
-    )
+    output.line(f"per million tokens, from {source}" + f", with a markup of {percent}%:")
     output.table(
         ("model", "listed as", "input", "output", "cache read", "cache write"),
         [(one.name, one.source, *(price_text(one.rates[kind][one.name]) for kind in kinds)) for one in found],
@@ -205,13 +222,10 @@ async def rates(
     _report_written(options, written, _next_step(path))
 
 
-def _write_rates(path: Path, feature: str, models: Sequence[ModelRates], budget: str | None) -> list[Path]:
+def _text_or_new(path: Path) -> str:
     from tallymark_node.cli.definitions.file import SCHEMA_COMMENT
-    from tallymark_node.cli.definitions.model_rates import with_rates
 
-    before = read_file(path).text if path.exists() else SCHEMA_COMMENT
-    path.write_text(with_rates(str(path), before, feature, models, budget), "utf-8", newline="")
-    return [path, *_write_schema(path)]
+    return read_file(path).text if path.exists() else SCHEMA_COMMENT
 
 
 def _plain_number(option: str, text: str, sign: str = "") -> str:
@@ -300,7 +314,7 @@ def _write_new(path: Path, text: str, advice: str, *, replaces: bool = False) ->
     from tallymark import InvalidRequestError
 
     try:
-        with path.open("w" if replaces else "x", encoding="utf-8") as stream:
+        with path.open("w" if replaces else "x", encoding="utf-8", newline="") as stream:
             stream.write(text)
     except FileExistsError:
         raise InvalidRequestError(f"{path} already exists: {advice}") from None

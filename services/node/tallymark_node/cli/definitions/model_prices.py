@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import difflib
 import math
 from collections import defaultdict
 from decimal import Decimal
@@ -102,8 +103,11 @@ def _find(table: DataSnapshot, name: str, provider: str | None) -> tuple[Provide
     if provider is None and (others := [one.id for one in table.providers if one.find_model(name)]):
         raise InvalidRequestError(f"name the provider of {name!r:.100} with --provider: {', '.join(others)}")
     known = [one.id for seller in table.providers if provider in {None, seller.id} for one in seller.models]
+    similar = "".join(
+        f"did you mean {one!r}? Otherwise " for one in difflib.get_close_matches(name, known, 1, 0.8)
+    )
     raise InvalidRequestError(
-        f"the price table has no model {name!r:.100}{closest(name, known) or ': try --latest'}"
+        f"the price table has no model {name!r:.100}: {similar}try --latest, or write its rates into the file by hand"
     )
 
 

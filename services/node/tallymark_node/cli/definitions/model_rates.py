@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any, Final
@@ -26,10 +27,31 @@ from tallymark_protocol.rules.model_calls import (
 )
 from tallymark_protocol.values.units import amount_in_words
 
-_METRIC: Final = {"aggregation": "sum", "period": "calendar", "dimensions": [MODEL, PRICED_AS, ESTIMATED]}
+_MARKUP: Final = re.compile(r"a markup of (-?[0-9]+(?:\.[0-9]+)?)%")  # in the comment of the unit
 
 
-def with_rates(name: str, text: str, code: str, models: Sequence[ModelRates], budget: str | None) -> str:
+def markup_in(name: str, text: str, code: str) -> Decimal:
+    """Return the markup that a file notes for a feature's rates, in percent; 0 for a feature without rates. Raises InvalidRequestError."""
+    if not _feature_in(name, text, code).draws:
+        return Decimal(0)
+    document: Any = tomlkit.parse(text)
+    if (noted := _MARKUP.search(document["features"][code]["unit"].trivia.comment)) is None:
+        raise InvalidRequestError(
+            f"{name} doesn't say which markup the rates of {code!r} have: give --markup, which may be 0"
+        )
+    return Decimal(noted[1])
+
+
+def with_rates(
+    name: str,
+    text: str,
+    code: str,
+    models: Sequence[ModelRates],
+    *,
+    markup: Decimal,
+    budget: str | None,
+    dimensions: Sequence[str],
+) -> str:
     """Return a file in which a feature has the rates of some models, besides those of its other models.
 
     Args:
@@ -37,7 +59,9 @@ def with_rates(name: str, text: str, code: str, models: Sequence[ModelRates], bu
         text: of the file.
         code: of the feature, which is added with its metrics if the file lacks it.
         models: their rates replace those that they have in the file.
+        markup: that the models' rates include, in percent.
         budget: the new amount of the default allowance, in dollars.
+        dimensions: of the metrics, besides those that every model call has.
 
     Raises:
         InvalidRequestError: the file is invalid, or would be; or its feature doesn't count dollars.
@@ -49,7 +73,14 @@ def with_rates(name: str, text: str, code: str, models: Sequence[ModelRates], bu
     metrics = document.setdefault("metrics", tomlkit.table(is_super_table=True))
     for kind, draw in zip(KINDS, draws, strict=True):
         if kind not in counting and draw.metric not in metrics:
-            metrics[draw.metric] = _METRIC
+            keys = [*dict.fromkeys([MODEL, PRICED_AS, ESTIMATED, *dimensions])]
+            metrics[draw.metric] = {"aggregation": "sum", "period": "calendar", "dimensions": keys}
+        elif lacking := [
+            key for key in dimensions if key not in metrics.get(draw.metric, {}).get("dimensions", ())
+        ]:
+            raise InvalidRequestError(
+                f"the metric {draw.metric!r} exists without the dimension {lacking[0]!r}, and its dimensions can't change"
+            )
     table = document.setdefault("features", tomlkit.table(is_super_table=True)).setdefault(
         code, tomlkit.table()
     )
@@ -60,6 +91,7 @@ def with_rates(name: str, text: str, code: str, models: Sequence[ModelRates], bu
     ]
     if before.unit is None:
         table["unit"] = tomlkit.value(f'{{ name = "{DOLLARS.name}", decimals = {DOLLARS.decimals} }}')
+    table["unit"].comment(f"`tallymark rates` adds a markup of {markup}%")
     if budget is not None:
         amount = tomlkit.value(f"{Decimal(budget):f}")
         if isinstance(table.get("default"), dict):
