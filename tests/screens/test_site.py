@@ -17,9 +17,10 @@ pytestmark = pytest.mark.ci
 DOCS = Path(__file__).parents[2] / "docs"
 # The page that a query must find first. The search knows no word stems, and ranks words in titles highest.
 FIRST_PAGES = {
-    "streaming": "guides/stream.html",
-    "streamed": "guides/stream.html",
+    "streaming": "reference/streams.html",
+    "streamed": "reference/streams.html",
     "unit test": "guides/test-your-billing.html",
+    "nginx": "guides/proxy.html",
     "macos": "start/install.html",
     "prepaid": "guides/prepaid-credits.html",
 }

@@ -328,7 +328,7 @@ RULES = {
     ),
     "POST /v1/model-calls/quote": Rule(
         "i",
-        "am",
+        "aAm",
         "",
         {"feature": "plan", "model": "m", "most": {}},
         lambda c: c._quote(ModelQuoteGet("plan", "m", {}), None),
