@@ -63,7 +63,7 @@ func TestASubscriptionIsChangedWithdrawnAndCancelled(t *testing.T) {
 	must(t, err)
 	used := bill.Plans[0].Features
 	equal(t, len(used), 0)
-	equal(t, bill.Plans[0], billing.PlanLine{Account: account, Features: used, Plan: "go_large", Version: 1, Period: billing.Period{Start: march, End: march.AddDate(0, 0, 14)}, Quantity: 2, IsTrial: true})
+	equal(t, bill.Plans[0], billing.PlanLine{Account: account, Features: used, Plan: "go_large", Version: 1, Period: billing.Period{Start: march, End: march.AddDate(0, 0, 14)}, Quantity: 2, Term: billing.TermMonth, IsTrial: true})
 
 	subscription, err = client.Subscriptions.Subscribe(ctx, billing.SubscribeRequest{Account: account, Plan: "go_small"})
 	must(t, err)

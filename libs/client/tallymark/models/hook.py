@@ -11,7 +11,7 @@ import functools
 import inspect
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, NoReturn, Protocol, TypeVar, cast
 
 from tallymark.limits.reservation_calls import AsyncReservationCalls
 from tallymark.models.calls import MeterOptions, ModelCall
@@ -63,17 +63,22 @@ def _extended(own: type, *foreign: type) -> Any:
     return type(own.__name__, (own, *foreign), {"__module__": own.__module__})
 
 
-@contextlib.contextmanager
-def _raised_at_once() -> Iterator[None]:
-    """Make an error also one of the providers' own. Their clients may take any other error for a lost connection, and retry."""
-    try:
-        yield
-    except TallymarkError as error:
+class _Refusal:
+    """A response whose first use raises an error of Tallymark, which is also one of the providers' own.
+
+    Their clients take an error from `send` for a lost connection, and retry. Newer ones do so while they read the response too,
+    unless the error is their own.
+    """
+
+    def __init__(self, error: TallymarkError) -> None:
         bases = [getattr(sys.modules[name], base) for name, base in _PROVIDER_ERRORS if name in sys.modules]
         kind = _error_class(cast("Any", type(error)), *bases)
-        both = kind.__new__(kind, *error.args)
-        both.__dict__.update(vars(error))
-        raise both from error.__cause__
+        self._error: TallymarkError = kind.__new__(kind, *error.args)
+        self._error.__dict__.update(vars(error))
+        self._error.__cause__ = error.__cause__
+
+    def __getattr__(self, _: str) -> NoReturn:
+        raise self._error
 
 
 @functools.cache
@@ -149,9 +154,11 @@ def _tap(response: Any, own: type, base: str, call: ModelCall, waiter: Any) -> N
 
 class _BlockingHook(_Hook):
     def send(self, request: Any, *, stream: bool = False, **options: Any) -> Any:
-        with _raised_at_once():
+        try:
             if (call := self._call_of(request)) is not None:
                 self._waiter._wait(call.reserve(), start=True)
+        except TallymarkError as error:
+            return _Refusal(error)
         if call is None:
             return self._original.send(request, stream=stream, **options)
         with contextlib.ExitStack() as ends:
@@ -176,9 +183,11 @@ class _BlockingHook(_Hook):
 
 class _AsyncHook(_Hook):
     async def send(self, request: Any, *, stream: bool = False, **options: Any) -> Any:
-        with _raised_at_once():
+        try:
             if (call := self._call_of(request)) is not None:
                 await call.reserve()
+        except TallymarkError as error:
+            return _Refusal(error)
         if call is None:
             return await self._original.send(request, stream=stream, **options)
         async with contextlib.AsyncExitStack() as ends:
@@ -230,9 +239,11 @@ class _Events:
         self._waiter = waiter
         self._chunks = source.aiter_bytes() if waiter is None else source.iter_bytes()
 
-    def __del__(self) -> None:
+    def _end_now(self) -> None:
         with contextlib.suppress(TallymarkError):
             self._call.end(can_wait=False)
+
+    __del__ = _end_now
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
@@ -240,7 +251,7 @@ class _Events:
         try:
             yield
         except BaseException:
-            self.__del__()
+            self._end_now()
             raise
         finally:
             self._call.is_read = False
