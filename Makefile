@@ -14,7 +14,7 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 
 .PHONY: integration load
 
-.PHONY: compiler docs signatures sim etcd proxies network systemd browser node proto bench-cluster bench-alerts bench-archive bench-years soak
+.PHONY: compiler docs signatures sim etcd nginx proxies network systemd browser node proto bench-cluster bench-alerts bench-archive bench-years soak
 .PHONY: peers bench-peers tidy fuzz aarch64
 .PHONY: help demo test test-all core check format bench clean
 
@@ -83,7 +83,7 @@ ci: $(VENV)/.test compiler core ## twenty minutes: everything that must hold bef
 	@$(MAKE) --no-print-directory --output-sync=recurse -j2 test-images check test-sim TIER=ci
 	@$(MAKE) --no-print-directory test test-ci integration TIER=quick,ci WITHOUT=tests/sim
 
-test-ci: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data
+test-ci: $(VENV)/.test $(VENV)/.docs etcd nginx network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci $(addprefix --ignore ,$(WITHOUT))
 
 test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
@@ -158,8 +158,10 @@ fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: 
 etcd: ## install etcd, which tests of clusters run, where there is none
 	@.ci/install-server etcd etcd-server etcd
 
-proxies: ## install nginx, haproxy, Caddy and Traefik, which tests run beside the API, where they aren't there
+nginx: ## install nginx, which tests run beside the API, where it isn't there
 	@.ci/install-server nginx nginx-light
+
+proxies: nginx ## install haproxy, Caddy and Traefik too, for the long tests
 	@.ci/install-server caddy caddy
 	@.ci/install-traefik
 	@.ci/install-server haproxy haproxy
