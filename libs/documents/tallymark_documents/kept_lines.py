@@ -9,13 +9,13 @@ from typing import Any, Final
 import msgspec
 
 from tallymark.answers.failures import unknown_metric
+from tallymark.limits.reservations import amounts_of, with_estimates
 from tallymark.tracking import entries, kept_files
 from tallymark_documents import values
 from tallymark_documents.events import event_of
 from tallymark_documents.usage import Account, NewEvent
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
-from tallymark_protocol.rules.model_calls import ESTIMATED
 
 
 class _Event(msgspec.Struct, array_like=True):
@@ -84,12 +84,8 @@ def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) ->
     if isinstance(errand, _Refund):
         return entries.Refund(errand.queued * SECOND_NS, account, errand.metric, errand.secret)
     amounts = {code: values.number_of(value, schema_of(code).places) for code, value in errand.used.items()}
-    marked = {**errand.properties, ESTIMATED: "true"}
-    used = [
-        entries.Used(code, value, marked if code in errand.estimated else errand.properties)
-        for code, value in amounts.items()
-        if value
-    ]
+    usage = with_estimates(amounts, errand.estimated, errand.properties)
+    used = [entries.Used(code, value, dict(properties)) for code, properties, value in amounts_of(usage)]
     return entries.Settlement(
         to_ns(errand.called_at),
         account,

@@ -239,7 +239,7 @@ class ApiService:
         outbox = self._config.outbox or None
         taking = AsyncClient(addresses, outbox=outbox, _identity=identity, _inside=self._nodes.inside)
         taking._names = client._names
-        self._gate = gate.Gate(self._around, taking, self._clock.monotonic_ns, has_outbox=outbox is not None)
+        self._gate = gate.Gate(self._around, taking, self._clock.monotonic_ns)
         if self.stripe is not None:
             self.stripe.start(client)
         self._connected.set()

@@ -197,19 +197,10 @@ class AsyncReservationCalls(AsyncTakeCalls):
             AlreadyExistsError: the reservation was already settled with different usage. This usage isn't stored.
             UnavailableError, OutcomeUnknownError: the settlement isn't stored yet. The client keeps trying, and calling again is safe.
         """
-        await self._settle_usage(account, feature, id, usage_of(used, properties), timestamp, timeout)
-
-    async def _settle_usage(
-        self,
-        account: Account,
-        feature: str,
-        reservation: EventId,
-        used: Usage,
-        timestamp: dt.datetime | int | None,
-        timeout: float | None,
-    ) -> None:
         self._ready()
-        await self._queue(self._settlement_of(account, feature, reservation, used, timestamp), timeout)
+        await self._queue(
+            self._settlement_of(account, feature, id, usage_of(used, properties), timestamp), timeout
+        )
 
     async def release(
         self,

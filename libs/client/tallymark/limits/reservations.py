@@ -120,19 +120,26 @@ class AsyncReservation:
         if is_cancelled:
             self._end(GeneratorExit)
         else:
-            self._collect_if_idle(_IDLE_S, None)
+            self._collect_if_idle(self._used.total)
 
-    def _collect_if_idle(self, wait_s: float, earlier_total: int | None) -> None:
-        """Run the garbage collector while no usage comes, less and less often. Only it can tell an abandoned block from one that was handed over."""
+    def _collect_if_idle(
+        self, progress: Callable[[], int | None], wait_s: float = _IDLE_S, earlier: int | None = None
+    ) -> None:
+        """Run the garbage collector while the work is idle, less and less often. Only it can tell an abandoned block from one that was handed over.
+
+        `progress` returns a number that changes while the work goes on, or None if the work is certain to go on.
+        """
         with self._lock:
             if self._is_settled:
                 return
-            total = self._used.total()
-        if total != earlier_total:
+            present = progress()
+        if present is None or present != earlier:
             wait_s = _IDLE_S
         elif hosts.collect_garbage(self._monotonic_ns):
             wait_s *= 2
-        asyncio.get_running_loop().call_later(wait_s, self._collect_if_idle, wait_s, total, context=Context())
+        asyncio.get_running_loop().call_later(
+            wait_s, self._collect_if_idle, progress, wait_s, present, context=Context()
+        )
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

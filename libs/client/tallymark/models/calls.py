@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from contextvars import Context
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
-from tallymark import hosts
 from tallymark.limits.reservation_calls import AsyncReservationCalls
 from tallymark.limits.reservations import AsyncReservation, Usage, with_estimates
 from tallymark.models.counts import Tally
@@ -17,8 +15,6 @@ from tallymark_protocol.errors import InvalidRequestError, LimitReachedError
 from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
 from tallymark_protocol.rules.model_calls import MODEL
 from tallymark_protocol.values.units import amount_in_words
-
-_IDLE_S: Final = 1.0  # for which nobody has read a stream that may be abandoned
 
 
 class MeterOptions(NamedTuple):
@@ -91,22 +87,13 @@ class ModelCall:
         except LimitReachedError as error:
             raise error if error.cap else _too_little(error, feature, quote) from None
         block._final_usage = final_usage
-        self._watch(_IDLE_S, -1)
+        # A reader that just leaves its loop closes no stream, which is part of a cycle.
+        block._collect_if_idle(lambda: None if self.is_read else self.reads)
         return block
 
     def end(self, *, can_wait: bool) -> Coroutine[Any, Any, None] | None:
         """Queue the settlement, on any thread, and return a brief wait for it. That raises nothing: a provider's client would repeat the call."""
         return self._block._end(asyncio.CancelledError if can_wait else GeneratorExit)
-
-    def _watch(self, wait_s: float, earlier_reads: int) -> None:
-        """Run the garbage collector while nobody reads. A reader that just leaves its loop closes no stream, which is part of a cycle."""
-        if self._block._is_settled:
-            return
-        if self.is_read or self.reads != earlier_reads:
-            wait_s = _IDLE_S
-        elif hosts.collect_garbage(self._block._monotonic_ns):
-            wait_s *= 2
-        asyncio.get_running_loop().call_later(wait_s, self._watch, wait_s, self.reads, context=Context())
 
 
 def _too_little(error: LimitReachedError, feature: str, quote: ModelQuote) -> LimitReachedError:

@@ -55,7 +55,7 @@ def draws_by_kind(feature: Feature) -> dict[str, Draw]:
 
 
 def quote(call: ModelQuoteGet, feature: Feature, metrics: Mapping[str, MetricSchema]) -> ModelQuote:
-    """Return the most that a call can cost: all its input at the dearest rate that input can have, and all the rest.
+    """Return the most that a call can cost: all its input at the highest rate that input can have, and all the rest.
 
     Raises:
         InvalidRequestError: the feature can't count the call, or has no rate for it.

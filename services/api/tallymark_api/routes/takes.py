@@ -211,9 +211,8 @@ async def settle(context: ApiContext, call: Call) -> Answer:
         raise InvalidRequestError(f"estimated names {strange[0]!r:.80}, which used lacks")
     usage = with_estimates(used, wanted.estimated, wanted.properties)
     time_ns = None if time is None else to_ns(time)
-    await context.client._settle_usage(
-        account, wanted.feature, wanted.id, usage, time_ns, limits.CALL_SECONDS
-    )
+    settlement = context.client._settlement_of(account, wanted.feature, wanted.id, usage, time_ns)
+    await context.client._queue(settlement, limits.CALL_SECONDS)
     return Answer(204)
 
 

@@ -102,15 +102,13 @@ class Gate:
 
     Args:
         context: of the API.
-        client: a node's client with no caller's rights, which takes for all proxies. It connects at its first call.
+        client: a node's client with no caller's rights, which takes for all proxies. It connects at its first call. If it has no
+            outbox, the server decides each take, and nothing is allowed in an outage: a take that waited in memory would be lost
+            with the process.
         monotonic_ns: the time.
-        has_outbox: whether the client has one. If not, the server decides each take, and nothing is allowed in an outage: a take
-            that waited in memory would be lost with the process.
     """
 
-    def __init__(
-        self, context: ApiContext, client: AsyncClient, monotonic_ns: Callable[[], int], *, has_outbox: bool
-    ) -> None:
+    def __init__(self, context: ApiContext, client: AsyncClient, monotonic_ns: Callable[[], int]) -> None:
         self._context = context
         self._client = client
         client._connects_itself = True
@@ -118,7 +116,7 @@ class Gate:
         # The file of refused events would keep the names of erased accounts in the server's own folder.
         client._track_options = msgspec.structs.replace(client._track_options, records_refusals=False)
         self._queues = GateQueues()
-        self._has_outbox = has_outbox
+        self._has_outbox = client._track_options.outbox is not None
         self._monotonic_ns = monotonic_ns
         # By account and feature: until when the entry holds, and all that the account has in its window, if that is known.
         self._quotas: dict[tuple[int | str, str], tuple[int, int | None]] = {}

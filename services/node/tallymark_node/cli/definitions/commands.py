@@ -210,7 +210,7 @@ async def rates(
         )
         return
     kinds = (INPUT, OUTPUT, CACHE_READ, CACHE_WRITE)
-    output.line(f"per million tokens, from {source}" + f", with a markup of {percent}%:")
+    output.line(f"per million tokens, from {source}, with a markup of {percent}%:")
     output.table(
         ("model", "listed as", "input", "output", "cache read", "cache write"),
         [(one.name, one.source, *(price_text(one.rates[kind][one.name]) for kind in kinds)) for one in found],
