@@ -142,7 +142,7 @@ def day_rows(
     counted = aggregation(fold.schemas, slot)
     assert not counted.counts_distinct, "sets have no day cells"
     starts, dimensions = (day_start_from, day_start_to), group_by or []
-    merged = _merged_days(fold, account, slot, starts, selection, dimensions, per_day=per_day)
+    merged = merged_days(fold, account, slot, starts, selection, dimensions, per_day=per_day)
     has_overflowed = merged[:, Merged.COMBINATION] < 0
     overflowed, merged = merged[has_overflowed, Merged.DAY].tolist(), merged[~has_overflowed]
     groups = fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions)
@@ -156,7 +156,7 @@ def group_rows(
     fold: Fold, account: int, slot: int, starts: tuple[int, int], group_by: list[int]
 ) -> list[Row] | None:
     """Return `day_rows` as the rows of an answer, in no order; None if a day has overflowed. Raises DamagedError."""
-    merged = _merged_days(fold, account, slot, starts, None, group_by, per_day=False)
+    merged = merged_days(fold, account, slot, starts, None, group_by, per_day=False)
     combos = merged[:, Merged.COMBINATION]
     if -1 in combos.tolist():
         return None
@@ -164,7 +164,7 @@ def group_rows(
     return list(map(Row, stats, itertools.repeat(0), fold.dimensions.groups(combos, group_by)))
 
 
-def _merged_days(
+def merged_days(
     fold: Fold,
     account: int,
     slot: int,

@@ -1,0 +1,174 @@
+"""Reads what an account's events have cost of a feature on each day, from day cells and the feature's rates.
+
+The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells can't always tell the cost: a result
+says whether it is exact.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from tallymark_core.layouts import Floors, Merged
+from tallymark_protocol.messages import GroupValue
+from tallymark_protocol.model import Draw
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_store.fold import Fold, SchemaTable
+from tallymark_store.fold.account_totals import Ints, merged_days
+from tallymark_store.fold.wanted_units import WantedUnits, units_between
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.versions import OWN, Rate, UsageSlot
+
+_UNDECLARED: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
+_WORD: Final = 2**64 - 1
+_DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # where the clocks go back
+
+Days = dict[int, int]  # costs by the start of a day, in no order
+
+
+class Costs(NamedTuple):
+    """What an account's events have cost."""
+
+    # By the value of the property that was asked for; "" has the events without it, or all events.
+    by_value: dict[str, Days]
+    # False after a negative value, a change of a rate within a day, a day with too many combinations, or a deletion of days.
+    is_exact: bool
+
+    @property
+    def days(self) -> Days:
+        """The costs of all events, if no property was asked for."""
+        return self.by_value.get("", {})
+
+
+class _Slot(NamedTuple):
+    number: int
+    usage: UsageSlot
+    sign: int  # -1 for the copies of voided events
+    rates: Sequence[Rate]
+    priced: list[str]  # the dimensions on which a rate has depended
+
+
+class DailyCosts:
+    """Reads the daily costs of one feature. An object serves until the partition's metrics or features change.
+
+    Attributes:
+        zones: the time zones of the feature's metrics.
+    """
+
+    def __init__(self, fold: Fold, ledger: Ledger, schemas: SchemaTable, place: int) -> None:
+        """`schemas` are the judge's, as the ledger knows them."""
+        ledger.learn(schemas)
+        self._fold, self._ledger, self._place = fold, ledger, place
+        usages = ledger.usage_slots(schemas, place)
+        signed = [(slot, usage, 1) for slot, usage in usages.items()]
+        signed += [
+            (one.slot, usage, -1)
+            for slot, usage in usages.items()
+            for one in schemas.parts_of(slot)
+            if one.part.subtracts
+        ]
+        versions = ledger.versions
+        self._slots = [
+            _Slot(slot, usage, sign, versions.rates[usage.metric_uid], [*versions.prices(usage.metric_uid)])
+            for slot, usage, sign in signed
+            if slot < fold.schemas.count
+        ]
+        self.zones: list[ZoneTable] = [schemas.record(one.number).zone for one in self._slots]
+
+    def has_dimension(self, key: str) -> bool:
+        """Return whether the cells of all metrics tell the values of a property apart."""
+        filters = (self._fold.schemas.record(one.number).schema.filters for one in self._slots)
+        return all(any(dimension.key == key for dimension in some) for some in filters)
+
+    def wanted_units(self, accounts: Sequence[int], times: Period) -> WantedUnits:
+        """Return the spilled cells that `of` reads for some accounts, so that a thread can load them first."""
+        days = 0, times.start_ns - _DAY_NS_MAX, times.end_ns
+        return units_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
+
+    def of(self, account: int, times: Period, per: str | None = None) -> Costs:
+        """Return an account's costs on the days that overlap a range, by the values of a dimension if one is named.
+
+        Raises:
+            DamagedError: a file of spilled cells is damaged.
+        """
+        fold, is_exact = self._fold, True
+        by_value: defaultdict[str, Days] = defaultdict(dict)
+        for slot in self._slots:
+            spans = None
+            if slot.usage.source != OWN:
+                spans = self._ledger.sources.spans_for(
+                    slot.usage.source, self._ledger.billings.months_of(account)
+                )
+                if not spans:
+                    continue
+            keys = list(dict.fromkeys([*slot.priced, *filter(None, [per])]))
+            dimensions = [fold.dimensions.dimension(fold.schemas, slot.number, key) for key in keys]
+            starts = fold.schemas.day_of(slot.number, times.start_ns)[0], times.end_ns
+            merged = merged_days(fold, account, slot.number, starts, None, dimensions, per_day=True)
+            is_exact &= self._has_all_costs(slot, merged, starts[0])
+            for group, day_ns, amount in self._rows(slot, merged, dimensions):
+                if spans is not None and not bisect_right(spans, day_ns) % 2:
+                    continue
+                draw = self._draw_at(slot, day_ns)
+                if draw is None:
+                    continue
+                value, rate = "", draw.rate
+                if keys:
+                    values = dict(zip(keys, group, strict=True))
+                    rate = draw.rate_of({key: one.value for key, one in values.items() if not one.kind})
+                    is_exact &= not self._hides_values(slot, draw, values, per)
+                    value = "" if per is None else values[per].value
+                days = by_value[value]
+                days[day_ns] = days.get(day_ns, 0) + slot.sign * rate * amount
+        return Costs(by_value, is_exact)
+
+    def _rows(
+        self, slot: _Slot, merged: Ints, dimensions: list[int]
+    ) -> Iterator[tuple[Sequence[GroupValue], int, int]]:
+        """Yield the group, the day's start and the sum or count of each row."""
+        merged = merged[merged[:, Merged.COMBINATION] >= 0]
+        columns = merged[:, Merged.DAY : Merged.HI + 1].T.tolist()
+        days, counts, lows, highs = columns
+        amounts = counts
+        if slot.usage.has_values:
+            amounts = [max(high << 64 | low & _WORD, 0) for low, high in zip(lows, highs, strict=True)]
+        groups = (
+            self._fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions) if dimensions else None
+        )
+        return zip(groups or [()] * len(days), days, amounts, strict=True)
+
+    def _draw_at(self, slot: _Slot, day_ns: int) -> Draw | None:
+        rate = slot.rates[-1]
+        if day_ns < rate.since_ns:
+            rate = self._ledger.versions.rate_at(slot.usage.metric_uid, day_ns)
+        return rate.draw if rate.place == self._place else None
+
+    def _has_all_costs(self, slot: _Slot, merged: Ints, first_ns: int) -> bool:
+        floors = self._fold.state.floors
+        if slot.number < len(floors) and first_ns < floors.item(slot.number, Floors.DAYS):
+            return False
+        if not len(merged):
+            return True
+        if merged[:, Merged.COMBINATION].min() < 0 or (
+            slot.usage.has_values and merged[:, Merged.MIN].min() < 0
+        ):
+            return False
+        changes = (rate.since_ns for rate in slot.rates if rate.since_ns > first_ns)
+        days = ((one, self._fold.schemas.day_of(slot.number, one)[0]) for one in changes)
+        return not any(day_ns < change_ns and day_ns in merged[:, Merged.DAY] for change_ns, day_ns in days)
+
+    def _hides_values(self, slot: _Slot, draw: Draw, values: dict[str, GroupValue], per: str | None) -> bool:
+        """Return whether a cell of undeclared values mixes values that the caller or the rates tell apart."""
+        if per is not None and values[per].kind == _UNDECLARED:
+            return True
+        if draw.by is None or values[draw.by].kind != _UNDECLARED:
+            return False
+        schemas = self._fold.schemas
+        declared = schemas.declared(slot.number)[
+            self._fold.dimensions.dimension(schemas, slot.number, draw.by)
+        ]
+        first, _ = schemas.offsets_of(slot.number)
+        return any(declared.get(value, first + 1) > first for value in draw.rates)
