@@ -169,8 +169,15 @@ proxies: nginx ## install haproxy, Caddy and Traefik too, for the long tests
 network: ## install what tests of cut networks need, where it isn't there
 	@.ci/install-network
 
-browser: ## install Chromium, in which tests look at the screens, where there is none
+browser: .tools/screens/.done ## install Chromium, in which tests look at the screens, with axe and React
 	@.ci/install-browser
+
+.tools/screens/.done: tests/screens/package.json
+	@.ci/install-node
+	@echo "installing axe and React"
+	@rm -rf $(@D) && mkdir -p $(@D) && cp $< $(@D)
+	@cd $(@D) && npm install --silent --no-audit --no-fund --no-package-lock
+	@touch $@
 
 node: ## install Node.js, in which tests run the JavaScript client, where there is none
 	@.ci/install-node

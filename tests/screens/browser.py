@@ -30,6 +30,10 @@ _FLAGS = [
     "--remote-debugging-port=0",
 ]
 _SECONDS = 60
+PACKAGES = Path(__file__).parents[2] / ".tools/screens/node_modules"  # `make browser` installs them
+_AXE = """axe.run({ resultTypes: ["violations"] }).then(({ violations }) => violations
+    .filter(({ impact }) => impact === "serious" || impact === "critical")
+    .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`)))"""
 # Keeps the files that a page saves.
 SAVED = "const make = URL.createObjectURL; window.saved = []; URL.createObjectURL = (blob) => { saved.push(blob); return make.call(URL, blob); }"
 
@@ -173,6 +177,12 @@ class Page:
         await self.call(
             "Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": theme}]
         )
+
+    async def violations(self):
+        """Return the serious and critical violations of accessibility that axe finds in the page as it is now."""
+        if not await self.run("'axe' in window"):
+            await self.run((PACKAGES / "axe-core/axe.min.js").read_text())
+        return await self.run(_AXE)
 
     async def screenshot(self, path, width=1280, height=800, theme="light", *, is_whole=True):
         """Write a picture of the whole page, or of the window."""
