@@ -20,6 +20,13 @@ class CapDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     code: Annotated[
         str, Meta(description="Names the cap. A plan's or an account's cap replaces one with the same code.")
     ]
+    name: (
+        Annotated[
+            str,
+            Meta(description="For display. Without one, a cap shows the name of the cap that it replaces."),
+        ]
+        | UnsetType
+    ) = UNSET
     amount: Annotated[Any, AMOUNT]
     every: Annotated[
         str, Meta(description="Such as `minute`, `15 minutes`, `hour`, `day`, `week` or `month`.")
@@ -78,6 +85,7 @@ def cap_of(document: CapDocument, decimals: int | None) -> Cap:
     return Cap(
         **{
             **msgspec.structs.asdict(document),
+            "name": document.name or "",
             "amount": amount_of(document.amount, decimals),
             "amounts": amounts,
         }
@@ -95,6 +103,7 @@ def cap_document(cap: Cap, decimals: int | None) -> CapDocument:
     return CapDocument(
         **{
             **msgspec.structs.asdict(cap),
+            "name": cap.name or UNSET,
             "amount": values.shown_amount(cap.amount, decimals),
             "amounts": amounts,
         }

@@ -48,6 +48,7 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     """A feature: something that accounts may use."""
 
     code: str
+    name: Annotated[str, Meta(description="For display.")] | UnsetType = UNSET
     draws: list[DrawDocument] = []
     default: AllowanceDocument | None = None
     time_zone: str = "UTC"
@@ -62,6 +63,12 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
         Annotated[
             list[Annotated[Any, AMOUNT]],
             Meta(description="Alert thresholds, as amounts that an account has left."),
+        ]
+        | UnsetType
+    ) = UNSET
+    alert_on_pace: (
+        Annotated[
+            bool, Meta(description="Raise one alert per window when an account is on course to run out.")
         ]
         | UnsetType
     ) = UNSET
@@ -91,6 +98,8 @@ def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
         alert_below=[amount_of(mark, decimals) or 0 for mark in document.alert_below or []],
         caps=caps_of(document.caps, decimals),
         unit=unit_of(document),
+        name=document.name or "",
+        alert_on_pace=document.alert_on_pace is True,
     )
 
 
@@ -106,4 +115,6 @@ def feature_document(feature: Feature, decimals: int | None) -> FeatureDocument:
         alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
         caps=cap_documents(feature.caps, decimals),
         unit=UnitDocument(feature.unit.name, feature.unit.decimals) if feature.unit else UNSET,
+        name=feature.name or UNSET,
+        alert_on_pace=feature.alert_on_pace or UNSET,
     )

@@ -65,6 +65,7 @@ def schema_of(metric: Metric) -> MetricSchema:
         ),
         time_unit=None if metric.time_unit is msgspec.UNSET else metric.time_unit,
         ends_with_period=metric.ends_with_period is True,
+        name=metric.name or "",
     )
 
 
@@ -79,6 +80,7 @@ def document_of(schema: MetricSchema) -> Metric:
     names: Any = {"aggregation": schema.aggregation.name, "unique_type": schema.unique_type.name.lower()}
     return Metric(
         code=schema.code,
+        name=schema.name or msgspec.UNSET,
         decimals=schema.decimals,
         dimensions=[Dimension(item.key, list(item.values)) for item in schema.filters],
         thresholds=[

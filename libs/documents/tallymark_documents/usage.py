@@ -124,6 +124,7 @@ class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     """The definition of what to count."""
 
     code: str
+    name: Annotated[str, Meta(description="For display.")] | msgspec.UnsetType = msgspec.UNSET
     aggregation: AggregationName = "count"
     decimals: int | None = None
     dimensions: list[Dimension] = []

@@ -125,6 +125,7 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
     time_unit: TimeUnit | None = None
     # TIME_SUM and TIME_AVERAGE only: whether the level resets at the end of each billing period, instead of carrying over.
     ends_with_period: bool = False
+    name: str = ""  # for display, such as "API requests"
 
     @property
     def aggregation(self) -> Aggregation:
@@ -203,6 +204,7 @@ class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     )
     counts: Literal["usage", "overage"] = "usage"  # "overage" caps only the month's overage: a budget
     alert_at_percent: list[int] = []  # alert when a count reaches these percentages of its amount
+    name: str = ""  # for display; without one, a cap shows the name of the cap that it replaces
 
 
 class Rollover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -271,6 +273,8 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     alert_below: list[int] = []  # alert when an account's remaining balance falls below these amounts
     caps: list[Cap] = []  # for every account
     unit: Unit | None = None  # what its amounts are shown in
+    name: str = ""  # for display, such as "AI credits"
+    alert_on_pace: bool = False  # raise one alert per window when an account is on course to run out
 
     @property
     def has_marks(self) -> bool:
@@ -280,9 +284,8 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     @property
     def needs_books(self) -> bool:
         """Whether the feature has alert thresholds, caps or a soft limit, which need a release with monthly usage and overage tracking."""
-        return (
-            self.has_marks or bool(self.caps) or (self.default is not None and self.default.limit == "soft")
-        )
+        is_soft = self.default is not None and self.default.limit == "soft"
+        return self.has_marks or self.alert_on_pace or bool(self.caps) or is_soft
 
     @property
     def has_prices(self) -> bool:

@@ -20,6 +20,7 @@ from tallymark_ingest.audit_log import AuditLog
 from tallymark_ingest.clock_advances import NO_TEST_CLOCK, ClockAdvances
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_ingest.correction_calls import pass_on
+from tallymark_ingest.display_names import answer_with_names
 from tallymark_ingest.erasure_admin import ErasureAdmin
 from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
 from tallymark_ingest.feature_usage_calls import FeatureUsageCalls
@@ -300,7 +301,8 @@ class GatewayCalls:
         covered = self._grants(connection).metrics
         try:
             with self._audited.auditing(connection, call):
-                return await self._answer(connection, call)
+                answer = partial(self._answer, connection)
+                return await answer_with_names(call, connection.connection.hello, self._audited, answer)
         except TallymarkError as error:
             hide_others(error, covered)
             raise

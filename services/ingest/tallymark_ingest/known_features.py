@@ -7,16 +7,15 @@ import contextlib
 from typing import Final
 
 from tallymark.answers.failures import unknown_feature
-from tallymark_ingest.feature_admin import FeatureAdmin
+from tallymark_ingest.feature_admin import WHOLE_FEATURES, FeatureAdmin
 from tallymark_ingest.metrics_admin import MetricsAdmin
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import FeatureList, ModelQuote, ModelQuoteGet
+from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
 from tallymark_protocol.model import Draw, Feature, MetricSchema
 from tallymark_protocol.rules.access import Grants, check_metrics
 from tallymark_protocol.rules.model_calls import quote
 
 _KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed
-_WHOLE: Final = FeatureList(knows_prices=True, knows_books=True, knows_caps=True, knows_units=True)
 
 
 class KnownFeatures:
@@ -45,7 +44,7 @@ class KnownFeatures:
     async def read(self) -> None:
         """Read the definitions. Raises UnavailableError."""
         now, revision = asyncio.get_running_loop().time(), self._feature_admin.revision
-        features = (await self._feature_admin.answer(_WHOLE)).features
+        features = (await self._feature_admin.answer(WHOLE_FEATURES)).features
         self.metrics = {one.schema.code: one.schema for one in await self._metrics_admin.list()}
         self._features = {feature.code: feature for feature in features}
         self.draws = {draw.metric: (feature.code, draw) for feature in features for draw in feature.draws}

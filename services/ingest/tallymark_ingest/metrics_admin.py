@@ -124,9 +124,9 @@ def _whole(item: KeyValue, extras: Mapping[bytes, KeyValue]) -> rules.MetricReco
 
 
 def _check_update_of_tracking_metric(old: MetricSchema, new: MetricSchema) -> None:
-    """Refuse to change a feature's usage tracking metric, except for its description and overage thresholds."""
+    """Refuse to change a feature's usage tracking metric, except for its texts and overage thresholds."""
     thresholds = new.thresholds if kind_of(new.code) is MetricKind.OVERAGE else old.thresholds
-    if msgspec.structs.replace(old, description=new.description, thresholds=thresholds) != new:
+    if msgspec.structs.replace(old, name=new.name, description=new.description, thresholds=thresholds) != new:
         check_not_overage_or_alerts(
             new.code, "can't change, except for the description and overage thresholds"
         )

@@ -56,7 +56,7 @@ class AsyncFeatures:
     async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
         """Replace a feature's definition, and return the stored feature.
 
-        The metrics that draw on it, their rates, the default allowance, the caps, the alert thresholds, the unit's name and the description can change.
+        Everything can change but the code, the time zone and the decimals of the amounts.
         An update that arrives after its caller timed out never overwrites a newer update.
 
         Raises:

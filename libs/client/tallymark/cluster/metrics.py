@@ -58,7 +58,7 @@ class AsyncMetrics:
     async def update(self, schema: MetricSchema, *, timeout: float | None = None) -> MetricSchema:
         """Replace a metric's schema, and return the stored schema.
 
-        An update can add or retire thresholds, add values to a dimension, or change the description. To change part of the
+        An update can add or retire thresholds, add values to a dimension, or change the name and the description. To change part of the
         schema without overwriting concurrent changes, use `edit`. An update that arrives after its caller timed out never
         overwrites a newer update.
 
@@ -166,9 +166,9 @@ def _single(result: MetricsResult, sent: MetricSchema) -> MetricSchema:
     if not result.metrics:
         return sent
     made = result.metrics[0].schema
-    for field in ("decimals", "source"):
+    for field in ("decimals", "source", "name"):
         # An empty source stands for none.
-        if getattr(sent, field) not in (None, EventSource()) and getattr(made, field) is None:
+        if getattr(sent, field) not in (None, "", EventSource()) and getattr(made, field) in (None, ""):
             raise UnavailableError(
                 f"the server's release doesn't know a metric's {field}: the metric was stored without it",
                 retriable=False,

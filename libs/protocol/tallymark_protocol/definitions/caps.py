@@ -11,6 +11,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.display_names import check_display_name
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.model import Cap
 from tallymark_protocol.periods.instants import SECOND_NS
@@ -98,6 +99,7 @@ def check_cap(cap: Cap) -> None:
         msgspec.msgpack.decode(msgspec.msgpack.encode(cap), type=Cap)
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
         raise _invalid(cap, f"a field has the wrong type: {error!s:.300}") from None
+    check_display_name(cap.name, f"the cap {cap.code!r}")
     window_of_cap(cap)
     if not all(one is None or 0 <= one <= limits.VALUE_MAX for one in (cap.amount, *cap.amounts.values())):
         raise _invalid(cap, "an amount must be a whole number from 0 to 2^63-1")

@@ -20,6 +20,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import check_caps
+from tallymark_protocol.definitions.display_names import check_display_name
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import (
@@ -196,6 +197,7 @@ def check_feature(feature: Feature) -> None:
         raise _invalid(
             f"code {feature.code!r:.100} must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ . : -"
         )
+    check_display_name(feature.name, f"the feature {feature.code!r}")
     if len(feature.draws) > limits.FEATURE_DRAWS_MAX:
         raise _invalid(f"at most {limits.FEATURE_DRAWS_MAX} metrics draw on a feature")
     metrics = [draw.metric for draw in feature.draws]

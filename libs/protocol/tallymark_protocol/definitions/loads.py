@@ -86,7 +86,9 @@ def part_record(schema: MetricSchema, code: str, base: int) -> MetricRecord:
             f"{schema.code!r} counts distinct values, which can't be subtracted from a total: it doesn't support loads",
             code=ErrorCode.INVALID_SCHEMA,
         )
-    return make_record(base, msgspec.structs.replace(schema, code=code, thresholds=[], description=""))
+    return make_record(
+        base, msgspec.structs.replace(schema, code=code, thresholds=[], description="", name="")
+    )
 
 
 def with_parts(record: MetricRecord, parts: list[Part]) -> MetricRecord:

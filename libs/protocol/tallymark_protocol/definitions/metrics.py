@@ -20,6 +20,7 @@ from collections.abc import Iterable
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.display_names import check_display_name
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.model import (
     OTLP_PREFIX,
@@ -89,6 +90,7 @@ def validate(schema: MetricSchema, *, check_zone: bool = True) -> None:
 def _check_values(schema: MetricSchema, *, check_zone: bool) -> None:
     """Check the rules for a schema whose fields have the right types."""
     check_metric_code(schema.code)
+    check_display_name(schema.name, f"the metric {schema.code!r}")
     _check_text(schema.description, "description", limits.DESCRIPTION_BYTES_MAX, empty=True)
     _check_text(schema.time_zone, "time_zone", limits.TIME_ZONE_BYTES_MAX)
     _check_dimensions(schema.filters)
@@ -202,8 +204,8 @@ def check_metric_code(code: str) -> None:
 def check_update(old: MetricSchema, new: MetricSchema) -> None:
     """Check a change of a metric's schema: thresholds may be added or retired, dimension values added, and a grace time set once.
 
-    Additions go to the end, because totals refer to positions. The description and `retain_raw_days` are free to
-    change, because no total depends on them. `new` must have passed `validate`.
+    Additions go to the end, because totals refer to positions. The name, the description and `retain_raw_days`
+    are free to change, because no total depends on them. `new` must have passed `validate`.
 
     Raises:
         InvalidRequestError: the change isn't allowed; the message names the field.
@@ -421,6 +423,7 @@ class _WireSchema(msgspec.Struct, forbid_unknown_fields=True):
     retain_raw_days: int | msgspec.UnsetType = msgspec.UNSET
     time_unit: TimeUnit | msgspec.UnsetType = msgspec.UNSET
     ends_with_period: bool | msgspec.UnsetType = msgspec.UNSET
+    name: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class _WireRecord(msgspec.Struct, forbid_unknown_fields=True):
@@ -543,6 +546,7 @@ def _to_wire(schema: MetricSchema) -> _WireSchema:
         retain_raw_days=msgspec.UNSET if schema.retain_raw_days is None else schema.retain_raw_days,
         time_unit=schema.time_unit or msgspec.UNSET,
         ends_with_period=schema.ends_with_period or msgspec.UNSET,
+        name=schema.name or msgspec.UNSET,
     )
 
 
@@ -571,6 +575,7 @@ def _from_wire(wire: _WireSchema) -> MetricSchema:
         retain_raw_days=None if wire.retain_raw_days is msgspec.UNSET else wire.retain_raw_days,
         time_unit=None if wire.time_unit is msgspec.UNSET else wire.time_unit,
         ends_with_period=wire.ends_with_period is True,
+        name=wire.name or "",
     )
     try:
         _check_values(schema, check_zone=False)  # the decoder has checked the types

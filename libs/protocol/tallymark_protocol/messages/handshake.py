@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from tallymark_protocol import limits
 from tallymark_protocol.messages.base import Message
+
+DISPLAY_NAMES: Final = "display_names"  # in `Hello.features`: the client reads them, and `alert_on_pace`
 
 
 class Hello(Message, frozen=True):

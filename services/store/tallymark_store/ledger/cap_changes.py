@@ -6,6 +6,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import shape_of
+from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import CapSet
 from tallymark_protocol.model import Cap
@@ -19,6 +20,7 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
 
     A cap with an end stands in front of the cap without one that has its code. A cap without an end replaces both.
     A removal removes both, or with `expires_ns` only the cap with an end.
+    A cap without a name keeps the name of the cap that it replaces.
     """
     record = ledger.features[place]
     if record.books is None:
@@ -39,7 +41,9 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
     held, _ = caps_of(record, ledger.subscriptions, ledger.billings, old, call.account_id, now_ns)
     others = [one for one in held if one.source != "customer"]
     if call.cap is not None:
-        new.append(OwnCap(call.cap, call.expires_ns, call.by_customer))
+        replaced = [one.cap for one in old if one not in new]
+        cap = call.cap if call.cap.name else caps_named_as([call.cap], replaced[::-1])[0]
+        new.append(OwnCap(cap, call.expires_ns, call.by_customer))
         for other in others if call.by_customer else ():
             if shape_of(other.cap, 0) == shape_of(call.cap, 0) and _is_higher(call.cap, other.cap):
                 raise InvalidRequestError(

@@ -284,7 +284,7 @@ class AccountCaps:
 
 
 def _without_amounts(own: OwnCap) -> OwnCap:
-    cap = msgspec.structs.replace(own.cap, amount=None, amounts={}, alert_at_percent=[])
+    cap = msgspec.structs.replace(own.cap, amount=None, amounts={}, alert_at_percent=[], name="")
     return msgspec.structs.replace(own, cap=cap)
 
 
@@ -313,13 +313,14 @@ def caps_of(
         month = None
         if timeline and _follows_plan(cap):
             month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
-        found[False, cap.code] = HeldCap(cap, "plan", month=month)
+        found[False, cap.code] = HeldCap(_named(cap, found.get((False, cap.code))), "plan", month=month)
     months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]
     for one in sorted(running, key=lambda one: one.expires_ns > 0):
         key = one.by_customer, one.cap.code
         month = months.get(key) if _follows_plan(one.cap) else None
-        found[key] = HeldCap(one.cap, "customer" if one.by_customer else "account", one.expires_ns, month)
+        cap = _named(one.cap, found.get(key))
+        found[key] = HeldCap(cap, "customer" if one.by_customer else "account", one.expires_ns, month)
     coming = [phases_from(one, now_ns) for one in timelines.values()]
     changes = [
         *(phase.start_ns for phases in coming for phase in phases[:2]),
@@ -332,6 +333,13 @@ def caps_of(
     return [found[key] for key in sorted(found)], min(
         (one for one in changes if one > now_ns), default=TIME_END_NS
     )
+
+
+def _named(cap: Cap, replaced: HeldCap | None) -> Cap:
+    """Return a cap with the name of the cap that it replaces, unless it has a name of its own."""
+    if cap.name or replaced is None or not replaced.cap.name:
+        return cap
+    return msgspec.structs.replace(cap, name=replaced.cap.name)
 
 
 def _follows_plan(cap: Cap) -> bool:

@@ -1,0 +1,121 @@
+"""Metrics, features and caps have names for display, which older clients neither see nor drop."""
+
+import pytest
+from msgspec.structs import replace
+
+from tallymark import AggType, Allowance, Cap, Client, Draw, Feature, InvalidRequestError, MetricSchema, Plan
+from tallymark.connections import gateways
+
+DAILY = Cap("daily", 10, "day", name="Daily limit")
+HOURLY = Cap("hourly", 50, "hour", name="Stündlich <b>")
+
+
+@pytest.fixture(scope="module")
+def client(server):
+    with Client(server) as client:
+        yield client
+
+
+@pytest.fixture
+def code(client, request):
+    """A metric, a feature and a plan with one code, which have names wherever they can."""
+    code = request.node.originalname[-40:]
+    client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM, name="Tokens"))
+    client.features.create(
+        Feature(code, [Draw(code)], Allowance(100), caps=[DAILY], name="AI", alert_on_pace=True)
+    )
+    client.plans.create(Plan(code, {code: Allowance(1_000, caps=[HOURLY])}))
+    return code
+
+
+@pytest.fixture
+def old(server, code, monkeypatch):
+    """A client that introduces itself as the released ones do."""
+    monkeypatch.setattr(gateways, "_HELLO", replace(gateways._HELLO, features=[]))
+    with Client(server) as old:
+        yield old
+
+
+def names(states):
+    return {state.cap.code: state.cap.name for state in states}
+
+
+def test_names_are_stored_changed_and_removed(client, code):
+    feature, schema = client.features.get(code), client.metrics.get(code)
+    assert (schema.name, feature.name, feature.alert_on_pace, feature.caps) == ("Tokens", "AI", True, [DAILY])
+    for name in ("می\u200cخواهم\u00a0€", ""):
+        client.features.update(replace(feature, name=name))
+        client.metrics.update(replace(schema, name=name))
+        assert (client.features.get(code).name, client.metrics.get(code).name) == (name, name)
+
+
+@pytest.mark.parametrize("name", ["x" * 101, "two\nlines", "\x1b[31m", " ", "\ud800", 7])
+def test_a_name_is_one_short_line(client, name):
+    with pytest.raises(InvalidRequestError):
+        client.metrics.create(MetricSchema(code="bad", name=name))
+    with pytest.raises(InvalidRequestError):
+        client.features.create(Feature("bad", name=name))
+    with pytest.raises(InvalidRequestError):
+        client.plans.create(Plan("bad", {"bad": Allowance(1, caps=[replace(DAILY, name=name)])}))
+
+
+def test_a_switch_has_no_pace(client):
+    with pytest.raises(InvalidRequestError, match="no metric draws on the feature"):
+        client.features.create(Feature("sso", alert_on_pace=True))
+
+
+def test_a_cap_without_a_name_shows_the_one_it_replaces(client, code):
+    client.subscribe(code, code)
+    assert names(client.caps.set(code, code, Cap("daily", 20, "day"))) == names(
+        client.caps.set(code, code, Cap("hourly", 60, "hour"))
+    )
+    assert names(client.caps.list(code, code)) == {"daily": "Daily limit", "hourly": HOURLY.name}
+    assert names(client.caps.set(code, code, Cap("daily", 20, "day", name="Deal")))["daily"] == "Deal"
+
+
+def test_a_new_name_keeps_counts_and_balances(client, code):
+    assert client.take(code, code, 8)
+    client.features.update(replace(client.features.get(code), name="New", caps=[replace(DAILY, name="New")]))
+    client.metrics.update(replace(client.metrics.get(code), name="New"))
+    assert client.take(code, code, 3).cap == "daily"
+    client.caps.set(code, code, replace(DAILY, name="Own"))
+    assert [state.used for state in client.caps.list(code, code)] == [8]
+    assert client.take(code, code, 2).left == 90
+
+
+def test_an_older_client_sees_no_names(client, old, code):
+    client.subscribe(code, code, overrides={code: Allowance(5, caps=[DAILY])})
+    feature, unnamed = old.features.get(code), Cap("daily", 10, "day")
+    assert feature == Feature(code, [Draw(code)], Allowance(100), caps=[unnamed])
+    assert old.plans.get(code).features[code].caps == [Cap("hourly", 50, "hour")]
+    assert names(old.caps.list(code, code)) == {"daily": "", "hourly": ""}
+    assert [one.overrides[code].caps for one in old.subscriptions(code)] == [[unnamed]]
+
+
+def test_an_older_client_drops_no_names(client, old, code):
+    old.metrics.update(replace(old.metrics.get(code), name="", description="changed"))
+    assert (client.metrics.get(code).name, client.metrics.get(code).description) == ("Tokens", "changed")
+    before = client.features.get(code)
+    old.features.update(replace(old.features.get(code), description="changed"))
+    assert client.features.get(code) == replace(before, description="changed")
+    assert old.plans.update(old.plans.get(code)).version == 1
+    old.plans.update(Plan(code, {code: Allowance(7, caps=[Cap("hourly", 50, "hour")])}))
+    assert client.plans.get(code).features[code] == Allowance(7, caps=[HOURLY])
+
+    client.subscribe(code, code, overrides={code: Allowance(5, caps=[replace(DAILY, name="Deal")])})
+    old.subscribe(code, code, overrides={code: Allowance(6, caps=[Cap("daily", 11, "day")])})
+    client.caps.set(code, code, Cap("own", 1, "week", name="Own"))
+    old.caps.set(code, code, Cap("own", 2, "week"))
+    held = {state.cap.name: state.amount for state in client.caps.list(code, code)}
+    assert held == {"Deal": 11, HOURLY.name: 50, "Own": 2}
+
+
+def test_names_over_http(api, code):
+    feature = api("GET", f"/v1/features/{code}")[1]
+    assert (feature["name"], feature["alert_on_pace"]) == ("AI", True)
+    assert api("PUT", f"/v1/features/{code}", feature | {"name": "New"})[1] == feature | {"name": "New"}
+    metric = api("GET", f"/v1/metrics/{code}")[1]
+    assert metric["name"] == "Tokens"
+    assert api("PUT", f"/v1/metrics/{code}", metric | {"name": "New"})[1] == metric | {"name": "New"}
+    (state,) = api("GET", f"/v1/caps?account=1&feature={code}")[1]["caps"]
+    assert state["cap"]["name"] == "Daily limit"
