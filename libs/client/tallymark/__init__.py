@@ -28,7 +28,7 @@ from tallymark import _former_paths
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, UsageLine
 from tallymark.answers.caps import CapState, CapUsage
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
-from tallymark.answers.entitlements import Entitlement, GrantState, Taken
+from tallymark.answers.entitlements import Entitlement, Estimate, GrantState, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.feature_lines import FeatureLine, PlanLine
 from tallymark.answers.feature_usage import Billing, FeatureUsage, Refusal, Refusals
@@ -187,6 +187,7 @@ __all__ = [
     "Draw",
     "Entitlement",
     "Erasure",
+    "Estimate",
     "Event",
     "EventSource",
     "Explanation",

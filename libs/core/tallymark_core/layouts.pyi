@@ -868,6 +868,34 @@ class Merged:
     LAST_OFFSET: int
     WORDS: int
 
+class CostSource:
+    SLOT: int
+    DRAW: int
+    SIGN: int
+    WORDS: int
+
+class RecentCosts:
+    TODAY_NS: int
+    COSTS: int
+    WORDS: int
+
+class Balance:
+    LEFT: int
+    OVERAGE: int
+    OVERAGE_MAX: int
+    STARTS_NS: int
+    ENDS_NS: int
+    RECURS: int
+    WORDS: int
+
+class Forecast:
+    COST: int
+    DAYS: int
+    RUNS_OUT_NS: int
+    ROOM: int
+    RESETS_NS: int
+    WORDS: int
+
 class Record:
     BASE_OFFSET: int
     COUNT: int

@@ -685,6 +685,22 @@ class Signatures:
         self, fold: Pointer, metric: int, first: int, end: int, found: Pointer, room: int, /
     ) -> int: ...
     def digest_state(self, fold: Pointer, dimensions: Pointer, uids: Pointer, /) -> int: ...
+    def estimate(
+        self, recent: Address, balances: Address, count: int, now: int, found: Address, /
+    ) -> None: ...
+    def read_recent_costs(
+        self,
+        ledger: Address,
+        fold: Address,
+        schemas: Address,
+        dimensions: Address,
+        sources: Address,
+        source_count: int,
+        account: int,
+        now: int,
+        found: Address,
+        /,
+    ) -> int: ...
     def scan_totals(
         self,
         scan: Pointer,

@@ -14,7 +14,7 @@ from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.answers.results import StoredEvent
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY, EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.definitions.features import EVERY, UNLIMITED
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -22,12 +22,24 @@ from tallymark_protocol.errors import (
     NotFoundError,
     Reason,
 )
-from tallymark_protocol.messages import EntitlementResult, GrantBalance
+from tallymark_protocol.messages import EntitlementResult, GrantBalance, PaceEstimate
 from tallymark_protocol.model import EventId, Every, Limit
 from tallymark_protocol.periods.instants import SECOND_NS, from_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.entitlements import is_in_force, sums_of
 
 NO_ROOM = frozenset({Reason.LIMIT_REACHED, Reason.NO_FEATURE})
+
+
+class Estimate(msgspec.Struct, frozen=True, kw_only=True):
+    """What happens if an account goes on at its recent pace. Amounts are stored values, as in `grant`."""
+
+    per_day: float  # the average usage on the last complete days
+    # When the active grants will be used up; None if not before the reset, if unlimited, or if they are used up already.
+    runs_out_at: dt.datetime | None
+    month_total: int  # the usage, with overage, at which the account's billing month will end
+    month_ends_at: dt.datetime
+    days: int  # how many days the pace rests on; at most 7
 
 
 class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +60,15 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     # The overage cap of a soft limit in the current windows; None if there is no cap.
     max_overage: int | None = None
     rolled_over: int = 0  # the amount that earlier months have carried into this month, used or not
+    amount: int | None = 0  # what the active grants give in their current windows; None if unlimited
+    name: str = ""  # the feature's name for display, if it has one
+    is_switch: bool = False  # True if no metric draws on the feature, as on single sign-on or seats
+    estimate: Estimate | None = None  # None while there is too little recent usage to go by
+
+    @property
+    def total_used(self) -> int:
+        """`used` plus `overage`: what a bill calls used."""
+        return self.used + self.overage
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -97,7 +118,7 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
         return cls(
             id=None if event is None else event.id,
             amount=None if balance.amount == UNLIMITED else balance.amount,
-            left=_left(balance) if _is_in_force(balance, now_ns) else 0,
+            left=_left(balance) if is_in_force(balance, now_ns) else 0,
             used=int128.from_bytes(balance.used),
             overage=int128.from_bytes(balance.beyond),
             every=EVERY[balance.every - 1] if balance.every else None,
@@ -113,27 +134,32 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
 
 def entitlement_of(found: EntitlementResult) -> Entitlement:
     """Return what an account may use by its grants in force; without one, by the feature's default allowance."""
-    granted = [one for one in found.grants if one.every != EVERY_DEFAULT and _is_in_force(one, found.now_ns)]
-    in_force = granted or [one for one in found.grants if one.every == EVERY_DEFAULT]
-    parts = [_left(one) for one in in_force]
-    left = None if None in parts else max(sum(filter(None, parts)) - found.held, 0)
-    ends = [one.window_end_ns for one in in_force if one.every and one.window_end_ns < one.expires_ns]
-    overage = sum(int128.from_bytes(one.beyond) for one in in_force)
-    maxima = [one.overage_max for one in in_force]
-    most = None if UNLIMITED in maxima else sum(maxima)
-    has_room = left is None or most is None or sum(filter(None, parts)) + max(most - overage, 0) > found.held
-    is_capped = "usage" in found.full_caps or ("overage" in found.full_caps and left == 0)
+    sums = sums_of(found)
     return Entitlement(
-        allowed=bool(in_force) and has_room and not is_capped,
-        left=left,
-        used=sum(int128.from_bytes(one.used) for one in in_force),
+        allowed=sums.is_allowed,
+        left=sums.left,
+        used=sums.used,
         held=found.held,
-        overage=overage,
-        resets_at=from_ns(min(ends)) if ends else None,
+        overage=sums.overage,
+        resets_at=_instant(sums.resets_ns),
         as_of=from_ns(found.now_ns),
-        limit="soft" if any(maxima) else "hard",
-        max_overage=most or None,
-        rolled_over=sum(one.carried for one in in_force),
+        limit="hard" if sums.overage_max == 0 else "soft",
+        max_overage=sums.overage_max or None,
+        rolled_over=sums.carried,
+        amount=sums.amount,
+        name=found.name,
+        is_switch=found.is_switch,
+        estimate=None if found.estimate is None else _estimate_of(found.estimate),
+    )
+
+
+def _estimate_of(found: PaceEstimate) -> Estimate:
+    return Estimate(
+        per_day=found.cost / found.days,
+        runs_out_at=from_ns(found.runs_out_ns) if found.runs_out_ns else None,
+        month_total=found.month_total,
+        month_ends_at=from_ns(found.month_end_ns),
+        days=found.days,
     )
 
 
@@ -228,10 +254,6 @@ def _left(balance: GrantBalance) -> int | None:
     if balance.amount == UNLIMITED:
         return None
     return max(balance.amount - int128.from_bytes(balance.used), 0)
-
-
-def _is_in_force(balance: GrantBalance, now_ns: int) -> bool:
-    return balance.starts_ns <= now_ns < balance.expires_ns
 
 
 @functools.lru_cache(maxsize=64)  # most accounts reset at one of a few instants

@@ -492,7 +492,7 @@ static int compare_texts(const uint8_t *data, span text, const tm_ledger *ledger
     return length ? memcmp(data + text.start, ledger->texts + start, (size_t)length) : 0;
 }
 
-static int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
+int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
     for (int64_t low = rule->first_price, high = rule->end_price; low < high;) {
         int64_t middle = low + (high - low) / 2;
         const tm_price *price = &ledger->prices[middle];

@@ -86,6 +86,9 @@ int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant 
 
 standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
 
+/* Return the rate of events whose priced dimension has a value. */
+int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
+
 /* Write how an event of a payload uses a feature. Return false if it uses none. */
 bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset, int64_t append_ns,
     const int64_t *slots, const tm_ledger *ledger, use *event);

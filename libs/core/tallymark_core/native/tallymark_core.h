@@ -1536,6 +1536,49 @@ TM_LONG int64_t tm_scan_periods(
 /* Add up the digests of all cells, set entries, thresholds and alert records. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
 
+/* ---------------------------------------------------------------- estimates: estimates.c */
+
+#define RECENT_DAYS 14
+
+/* A metric, a load or the voided events whose day cells count for a feature's pace. */
+typedef struct {
+    int64_t slot;
+    int64_t draw; /* the slot of the metric, whose rates apply */
+    int64_t sign; /* -1 for voided events */
+} tm_cost_source;
+
+/* What an account's events of the last complete days would cost of a feature at its present rates. */
+typedef struct {
+    int64_t today_ns;           /* the start of the running day */
+    int64_t costs[RECENT_DAYS]; /* yesterday's comes first */
+} tm_recent_costs;
+
+/* A grant or a default allowance that is in force, in its window; or a grant that will start. */
+typedef struct {
+    int64_t left; /* UNLIMITED */
+    int64_t overage;
+    int64_t overage_max;
+    int64_t starts_ns; /* the later of the starts of the grant and the window */
+    int64_t ends_ns;   /* the earlier of their ends */
+    int64_t recurs;    /* whether another amount may follow that end: the next window's, or the next plan's */
+} tm_balance;
+
+typedef struct {
+    int64_t cost;        /* of the days on which the pace rests */
+    int64_t days;        /* 0: there is too little to go by */
+    int64_t runs_out_ns; /* 0: not before `resets_ns`, or the grants have run out already */
+    int64_t room;        /* how much more the limits allow until `resets_ns`; UNLIMITED */
+    int64_t resets_ns;   /* when a window or a plan ends, or another grant starts; TIME_END: never */
+} tm_forecast;
+
+/* Find an account's pace, and when its balances run out at that pace. */
+TM_DIRECT void tm_estimate(
+    const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t now, tm_forecast *found);
+/* Write an account's recent costs, from memory and files. Return the number of cells that were read, -1 for damage. */
+TM_DIRECT int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account, int64_t now,
+    tm_recent_costs *found);
+
 /* ---------------------------------------------------------------- scans over raw events: scan_rows.h, record_scans.c */
 
 /* An event batch of the log, in a buffer with others. */

@@ -32,6 +32,16 @@ class GrantBalance(Message, frozen=True):
     carried: int = 0  # the part of the amount that earlier months have left
 
 
+class PaceEstimate(Message, frozen=True):
+    """An account's recent pace, and what follows from it (ADR 57)."""
+
+    cost: int  # of the days on which the pace rests
+    days: int
+    runs_out_ns: int  # 0: not before the reset, or the grants have run out already
+    month_total: int  # the usage at the end of the account's month, with overage
+    month_end_ns: int
+
+
 class EntitlementResult(Message, frozen=True):
     """The answer to StoreEntitlement: the account's grants of the feature, past and future ones included."""
 
@@ -41,6 +51,9 @@ class EntitlementResult(Message, frozen=True):
     held: int = 0  # of the grants in force, by reservations
     full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that have no room
     outlasting: int = 0  # what reservations hold besides, of amounts that have ended
+    estimate: PaceEstimate | None = None
+    name: str = ""  # of the feature
+    is_switch: bool = False  # whether no metric draws on the feature
 
 
 class FeatureCreate(Message, frozen=True, tag="feature_create"):

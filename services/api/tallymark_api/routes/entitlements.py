@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
-from tallymark import Entitlement
+from tallymark import Entitlement, Estimate
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, covered_metrics
 from tallymark_api.routes.features import decimals_by_feature, decimals_of
@@ -19,6 +19,22 @@ from tallymark_documents.amounts import UnitName
 from tallymark_protocol.model import Limit
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.access import Right, covers_feature
+
+_SLOW_PACE: Final = 100  # stored values a day
+
+
+class EstimateDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """What happens if an account goes on at its recent pace."""
+
+    per_day: Annotated[str, Meta(description="The average usage on the last complete days.")]
+    runs_out_at: Annotated[
+        str | None, Meta(description="Null: not before the reset, unlimited, or used up already.")
+    ]
+    month_total: Annotated[
+        str, Meta(description="The usage, with overage, at which the account's billing month will end.")
+    ]
+    month_ends_at: str
+    days: Annotated[int, Meta(description="How many days the pace rests on.")]
 
 
 class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +57,15 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
         str, Meta(description="The amount that earlier months have carried into this month.")
     ]
     unit: UnitName
+    name: Annotated[str, Meta(description="The feature's name for display; empty if it has none.")]
+    is_switch: Annotated[bool, Meta(description="Whether no metric draws on the feature.")]
+    amount: Annotated[
+        str | None, Meta(description="What the active grants give in their windows; null: unlimited.")
+    ]
+    total_used: Annotated[str, Meta(description="`used` plus `overage`: what a bill calls used.")]
+    estimate: Annotated[
+        EstimateDocument | None, Meta(description="Null while there is too little recent usage to go by.")
+    ]
 
 
 class EntitlementDocuments(msgspec.Struct, frozen=True):
@@ -101,6 +126,23 @@ def entitlement_document(
         max_overage=values.shown_amount(found.max_overage, decimals),
         rolled_over=values.shown(found.rolled_over, decimals),
         unit=context.metrics.unit_name(feature),
+        name=found.name,
+        is_switch=found.is_switch,
+        amount=values.shown_amount(found.amount, decimals),
+        total_used=values.shown(found.total_used, decimals),
+        estimate=None if found.estimate is None else _estimate_document(found.estimate, decimals),
+    )
+
+
+def _estimate_document(found: Estimate, decimals: int | None) -> EstimateDocument:
+    # A slow pace gets two more decimals, so that three events a week aren't 0 a day.
+    more = 2 if found.per_day < _SLOW_PACE else 0
+    return EstimateDocument(
+        per_day=values.shown(round(found.per_day * 10**more), (decimals or 0) + more),
+        runs_out_at=values.shown_instant(found.runs_out_at),
+        month_total=values.shown(found.month_total, decimals),
+        month_ends_at=rfc3339(to_ns(found.month_ends_at)),
+        days=found.days,
     )
 
 

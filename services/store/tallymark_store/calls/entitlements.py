@@ -12,8 +12,6 @@ from typing import Final
 
 import msgspec
 
-from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -36,7 +34,6 @@ from tallymark_protocol.messages import (
     FeatureMonths,
     FeatureMonthsList,
     FeatureUsageCall,
-    GrantBalance,
     Message,
     MonthsPage,
     RefusalList,
@@ -48,7 +45,7 @@ from tallymark_protocol.messages import (
     StoreShares,
     StoreSubscriptions,
 )
-from tallymark_protocol.model import Allowance, PeriodType
+from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, base_of
 from tallymark_protocol.periods.boundaries import Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
@@ -66,9 +63,8 @@ from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS, PLANS
-from tallymark_store.ledger.balances import Balance, balances_in_force
 from tallymark_store.ledger.cap_changes import cap_change
-from tallymark_store.ledger.cap_states import cap_states, full_caps
+from tallymark_store.ledger.cap_states import cap_states
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.months import (
     billed_months,
@@ -81,6 +77,7 @@ from tallymark_store.ledger.shares import uncovered_shares
 from tallymark_store.ledger.subscription_billings import with_waiting_changes
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.entitlements import entitlement_result
 
 _MONTHS_MAX: Final = 12  # calendar months that a list of all accounts with billing days may span
 
@@ -353,40 +350,14 @@ class EntitlementCalls:
     ) -> dict[str, EntitlementResult]:
         """Return an account's grants of some features, as of one instant."""
         places = {code: await self._place_of(partition, code) for code in codes}
+        for place in places.values():
+            await self._store.estimates.wait_readable(partition, place, [account])
         await self._store.bookkeeper.wait_exact(partition, [(account, place) for place in places.values()])
-        now_ns = self._now_ns(partition)
-        return {code: self._entitlement(partition, account, place, now_ns) for code, place in places.items()}
-
-    def _entitlement(self, partition: Partition, account: int, place: int, now_ns: int) -> EntitlementResult:
-        ledger = partition.judged.ledger
-        reserved = ledger.reservations.total(account, place, now_ns)
-        outlasting = ledger.outlasting.of(account, place, now_ns).covered if reserved else 0
-        balances = ledger.balances(account, place, now_ns)
-        in_force = balances_in_force(balances, now_ns)
-        return EntitlementResult(
-            [
-                GrantBalance(
-                    one.amount,
-                    int128.to_bytes(one.used),
-                    int128.to_bytes(one.beyond),
-                    one.starts_ns,
-                    one.expires_ns,
-                    one.window.start_ns,
-                    one.window.end_ns,
-                    _every_for_clients(one, in_force, ledger.features[place].default),
-                    one.offset,
-                    one.overage_max,
-                    bool(one.every & EVERY_PLAN),
-                    one.carried,
-                )
-                for one in balances
-            ],
-            now_ns,
-            partition.partition,
-            reserved - outlasting,
-            full_caps(ledger, account, place, now_ns),
-            outlasting,
-        )
+        now_ns, estimates = self._now_ns(partition), self._store.estimates
+        return {
+            code: entitlement_result(partition, estimates.of(partition, place), account, now_ns)
+            for code, place in places.items()
+        }
 
     async def _place_of(self, partition: Partition, code: str) -> int:
         """Return the place of a feature among the partition's, after it was written into the log if need be."""
@@ -404,15 +375,3 @@ class EntitlementCalls:
                 "features require all stores in the cluster to run a release that supports them: finish the upgrade"
             )
         return place
-
-
-def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
-    """Return how often an amount is there anew, so that clients of every release add up what is in force.
-
-    They take a default allowance for replaced wherever there is a grant in force. So beside such grants it is sent as one of them.
-    """
-    if balance.every == EVERY_ADDED:
-        return 0
-    if balance.every == EVERY_DEFAULT and balance in in_force and len(in_force) > 1 and default is not None:
-        return 0 if default.every is None else EVERY.index(default.every) + 1
-    return balance.every % EVERY_PLAN

@@ -290,7 +290,9 @@ class Appends:
             raise
         if item is not None:
             judge.remember(partition, prepared)
-            self._store.folding.add(partition, item, may_alert=prepared.may_alert)
+            self._store.folding.add(
+                partition, item, may_alert=prepared.may_alert, min_time_ns=prepared.min_time_ns
+            )
             self._store.replicating.grown[number] = None
             if not self._flush_due:
                 self.sync_soon()

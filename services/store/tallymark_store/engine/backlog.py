@@ -23,12 +23,13 @@ class Backlog:
 
     Attributes:
         bytes: of their payloads.
+        late_end: the offset behind the last record that has late events, or is no event batch.
     """
 
-    __slots__ = ("_accounts", "_alerting", "_items", "_listed", "_listed_events", "bytes")
+    __slots__ = ("_accounts", "_alerting", "_items", "_listed", "_listed_events", "bytes", "late_end")
 
     def __init__(self) -> None:
-        self.bytes = 0
+        self.bytes = self.late_end = 0
         self._items: deque[FoldItem] = deque()
         self._alerting: deque[int] = deque()  # base offsets of the records that may raise alerts
         self._accounts: set[int] = set()  # with events in the first `_listed` records

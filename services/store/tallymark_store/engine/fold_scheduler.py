@@ -27,6 +27,8 @@ import numpy as np
 
 from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import read_run
@@ -43,6 +45,7 @@ FOLD_SLICE_NS = 3_000_000  # of the loop's time at once
 # Of the loop's time at once, for partitions that no subscriber waits for; the others are folded first.
 OTHERS_SLICE_NS = 2_000_000
 CATCH_UP_NS = 2_000_000  # of the loop's time, for a read that would have to wait otherwise
+_LATE_NS = 60 * SECOND_NS  # an event that is timed so long before its append may be of an earlier day
 FOLD_DELAY_S = 0.1  # records that are committed meanwhile are folded together
 FOLD_EVENTS = 65_536  # so many events are folded without that delay
 BEHIND_EVENTS = 16_384  # of one partition: a read folds that many in a moment
@@ -128,12 +131,24 @@ class Folding:
 
     # ------------------------------------------------------------ what comes in
 
-    def add(self, partition: Partition, item: FoldItem, *, may_alert: bool = False) -> None:
-        """Take a record that this store has appended as leader; it is folded once it is committed."""
-        self._backlogs[partition.partition].add(item, may_alert=may_alert)
+    def add(
+        self, partition: Partition, item: FoldItem, *, may_alert: bool = False, min_time_ns: int = TIME_END_NS
+    ) -> None:
+        """Take a record that this store has appended as leader; it is folded once it is committed.
+
+        `min_time_ns` is the earliest time of its events.
+        """
+        backlog = self._backlogs[partition.partition]
+        backlog.add(item, may_alert=may_alert)
+        if item.control is not None or min_time_ns < item.append_ns - _LATE_NS:
+            backlog.late_end = item.end_offset
         self.backlog_bytes += len(item.data)
         if len(item.data):  # other records have offsets, but no events to fold
             self._owed = min(self._owed + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
+
+    def lacks_late_records(self, partition: Partition) -> bool:
+        """Return whether a record that waits to be folded may change the cells of earlier days."""
+        return partition.applied < self._backlogs[partition.partition].late_end
 
     def drop(self, number: int) -> None:
         """Forget the records of a partition that this store leads no longer: what is committed is in the log."""

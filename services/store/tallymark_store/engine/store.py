@@ -21,6 +21,7 @@ from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, So
 from tallymark_store.engine.alert_tail import Tail
 from tallymark_store.engine.appends import Appends
 from tallymark_store.engine.control_records import ControlRecords
+from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
@@ -164,6 +165,7 @@ class Store:
             check_pages=ports.check_pages,
             offload=ports.offload,
         )
+        self.estimates = Estimates(self.folding, clock, ports.check_pages, ports.offload)
         self.refolding = Refolding(self, checkpoints.withdraw, ports.offload)
 
     # ------------------------------------------------------------ requests
@@ -362,6 +364,7 @@ class Store:
         self.folding.stop_promoting(number)
         self.end_generation(number)
         self.folding.drop(number)
+        self.estimates.forget(number)
         partition.demote()
         self.appends.deposed(number)
         self.tail.changed(number)

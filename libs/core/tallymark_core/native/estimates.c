@@ -1,0 +1,197 @@
+/* An account's recent pace, and when its grants run out at that pace (ADR 57).
+ *
+ * `tm_estimate` is the rule, and is pure. The other functions gather its arguments from day cells and from the ledger.
+ */
+#include "calendar.h"
+#include "ledger.h"
+#include "units.h"
+
+enum {
+    PACE_DAYS = 7,       /* a whole week, so that a weekend counts once */
+    ACTIVE_DAYS_MIN = 3, /* of the recent days; fewer days with usage are too little to go by */
+    BREAK_DAYS_MIN = 3,  /* longer than a weekend */
+    OUTLIER_FACTOR = 3,
+    DAYS_AHEAD_MAX = 3650,
+};
+
+#define ONE_SECOND_NS 1000000000ll
+#define ONE_DAY_SECONDS 86400ll
+
+/* ---------------------------------------------------------------- the rule */
+
+/* What the balances of an account say as a whole. */
+typedef struct {
+    wide left;         /* ENDLESS */
+    wide overage_room; /* what soft limits still allow; ENDLESS */
+    int64_t began_ns;  /* when the latest grant or window began; 0: nothing is in force */
+    int64_t resets_ns;
+} summary;
+
+static summary summary_of(const tm_balance *balances, int64_t count, int64_t now) {
+    summary found = {.resets_ns = TIME_END};
+    bool is_unlimited = false, has_endless_overage = false;
+    for (const tm_balance *one = balances; one < balances + count; one++) {
+        if (one->starts_ns > now) {
+            found.resets_ns = min_i64(found.resets_ns, one->starts_ns);
+            continue;
+        }
+        if (one->recurs) found.resets_ns = min_i64(found.resets_ns, one->ends_ns);
+        found.began_ns = max_i64(found.began_ns, one->starts_ns);
+        found.left += one->left;
+        found.overage_room += (wide)one->overage_max - one->overage;
+        is_unlimited |= one->left == UNLIMITED;
+        has_endless_overage |= one->overage_max == UNLIMITED;
+    }
+    if (is_unlimited) found.left = ENDLESS;
+    /* Overage beyond the maximum shows that the account's usage isn't taken, so no limit stops it. */
+    if (has_endless_overage || found.overage_room < 0) found.overage_room = ENDLESS;
+    return found;
+}
+
+/* Return the run of days without usage that has a day; the run is empty if the day has usage. */
+static tm_interval idle_days(const int64_t *costs, int64_t day) {
+    if (day >= RECENT_DAYS || costs[day]) return (tm_interval){0, 0};
+    tm_interval run = {day, day + 1};
+    while (run.start > 0 && !costs[run.start - 1]) run.start--;
+    while (run.end < RECENT_DAYS && !costs[run.end]) run.end++;
+    return run;
+}
+
+/* Return the days on which a limit has stopped the account: until now, or until a reset, a top-up or another plan. */
+static tm_interval stopped_days(const tm_recent_costs *recent, summary all) {
+    if (all.began_ns && all.left == 0 && all.overage_room == 0) return idle_days(recent->costs, 0);
+    int64_t day_ns = ONE_DAY_SECONDS * ONE_SECOND_NS;
+    int64_t day_before = (max_i64(recent->today_ns - all.began_ns, 0) + day_ns - 1) / day_ns;
+    tm_interval run = idle_days(recent->costs, day_before);
+    bool has_resumed = run.start > 0;
+    return has_resumed && run.end - run.start >= BREAK_DAYS_MIN ? run : (tm_interval){0, 0};
+}
+
+static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_forecast *found) {
+    const int64_t *costs = recent->costs;
+    int64_t active = 0, oldest = 0, largest = 0, second = 0;
+    for (int64_t day = 0; day < RECENT_DAYS; day++) {
+        if (!costs[day]) continue;
+        active++;
+        oldest = day;
+        second = max_i64(second, min_i64(largest, costs[day]));
+        largest = max_i64(largest, costs[day]);
+    }
+    if (active < ACTIVE_DAYS_MIN) return;
+    if (costs[oldest] < costs[oldest - 1]) oldest--; /* a new account has begun during its first day */
+    wide cost = 0;
+    for (int64_t day = 0; day <= oldest && found->days < PACE_DAYS; day++) {
+        if (stopped.start <= day && day < stopped.end) continue;
+        cost += costs[day] > (wide)OUTLIER_FACTOR * second ? second : costs[day];
+        found->days++;
+    }
+    found->cost = clamped(cost);
+}
+
+/* Return when the last of the balances is used up or expires. Usage draws first on what ends first. */
+static wide end_of_balances(const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
+    wide time = now;
+    for (int64_t done_ns = now; done_ns < TIME_END;) {
+        int64_t ends_ns = TIME_END;
+        for (const tm_balance *one = balances; one < balances + count; one++)
+            if (one->ends_ns > done_ns) ends_ns = min_i64(ends_ns, one->ends_ns);
+        wide left = 0;
+        for (const tm_balance *one = balances; one < balances + count; one++)
+            if (one->ends_ns == ends_ns && one->starts_ns <= now) left += one->left;
+        if (left > 0) time += (wide)clamped(left) * pace->days * ONE_DAY_SECONDS / pace->cost * ONE_SECOND_NS;
+        if (time > ends_ns) time = ends_ns;
+        done_ns = ends_ns;
+    }
+    return time;
+}
+
+void tm_estimate(
+    const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t now, tm_forecast *found) {
+    summary all = summary_of(balances, count, now);
+    *found = (tm_forecast){.room = UNLIMITED, .resets_ns = all.resets_ns};
+    if (all.left < ENDLESS && all.overage_room < ENDLESS) found->room = clamped(all.left + all.overage_room);
+    find_pace(recent, stopped_days(recent, all), found);
+    if (!found->cost || all.left == 0 || all.left >= ENDLESS) return;
+    wide end = end_of_balances(balances, count, now - now % ONE_SECOND_NS, found);
+    if (end < all.resets_ns && end - now <= DAYS_AHEAD_MAX * ONE_DAY_SECONDS * ONE_SECOND_NS)
+        found->runs_out_ns = (int64_t)end;
+}
+
+/* ---------------------------------------------------------------- recent costs */
+
+/* Prices the day cells of one metric at its present rates. */
+typedef struct {
+    const tm_ledger *ledger;
+    const tm_dimensions *dimensions;
+    const tm_draw *rule;
+    int64_t dimension; /* on which the rate depends; -1: none */
+    int64_t cells;     /* that were priced; -1: a file is damaged */
+} pricing;
+
+static int64_t priced_dimension(const pricing *prices, int64_t slot, int64_t width) {
+    const tm_draw *rule = prices->rule;
+    int64_t length = rule->key_end - rule->key_start;
+    for (int64_t d = 0; d < width && rule->first_price < rule->end_price; d++) {
+        const tm_dimension *one = &prices->dimensions->dimensions[slot * DIMENSIONS_MAX + d];
+        const uint8_t *key = prices->dimensions->pool + one->key_start;
+        if (one->key_end - one->key_start == length &&
+            !memcmp(key, prices->ledger->texts + rule->key_start, (size_t)length))
+            return d;
+    }
+    return -1;
+}
+
+static int64_t cost_of_cell(pricing *prices, const tm_cell *cell) {
+    const tm_dimensions *dimensions = prices->dimensions;
+    int64_t rate = prices->rule->rate;
+    prices->cells++;
+    int64_t code =
+        prices->dimension < 0 ? CODE_MISSING : dimensions->combinations[cell->combination].codes[prices->dimension];
+    if (code >= CODE_VALUES) {
+        const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
+        rate = rate_of_value(dimensions->pool, (span){value->start, value->end}, prices->rule, prices->ledger);
+    }
+    wide amount = prices->rule->counts ? cell->count : to_wide((tm_total){cell->lo, cell->hi});
+    return amount > 0 ? clamped((wide)clamped(amount) * rate) : 0;
+}
+
+static wide cost_of_day(pricing *prices, const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
+    wide cost = 0;
+    int64_t row = find_unit_in_memory(fold, schemas, unit);
+    if (row >= 0 || fold->file_count == 0) {
+        for (; row >= 0; row = next_in_day(&fold->cells[row])) cost += cost_of_cell(prices, &fold->cells[row]);
+        return cost;
+    }
+    int64_t number = find_filed_unit(fold, unit, &row);
+    int64_t length = number < 0 ? 0 : unit_length(&fold->files[number], row);
+    bool is_sound = number != DAMAGED && length >= 0;
+    for (int64_t record = row; is_sound && record < row + length; record++) {
+        const tm_cell *cell = record_of(&fold->files[number], record);
+        is_sound = cell->combination < prices->dimensions->counters->combinations;
+        if (is_sound) cost += cost_of_cell(prices, cell);
+    }
+    if (!is_sound) prices->cells = -1;
+    return cost;
+}
+
+int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account, int64_t now,
+    tm_recent_costs *found) {
+    wide costs[RECENT_DAYS] = {0};
+    pricing prices = {ledger, dimensions, NULL, -1, 0};
+    found->today_ns = now;
+    for (const tm_cost_source *source = sources; source < sources + source_count; source++) {
+        const tm_metric *metric = &schemas->metrics[source->slot];
+        prices.rule = &ledger->draws[source->draw];
+        prices.dimension = priced_dimension(&prices, source->slot, metric->dimensions);
+        int64_t start = found->today_ns = find_interval(&metric->day, schemas->bounds, now).start;
+        for (int64_t day = 0; day < RECENT_DAYS && start > 0; day++) {
+            start = find_interval(&metric->day, schemas->bounds, start - 1).start;
+            tm_unit_name unit = {source->slot << 1, account, start};
+            costs[day] += source->sign * cost_of_day(&prices, fold, schemas, unit);
+            if (prices.cells < 0) return -1;
+        }
+    }
+    for (int64_t day = 0; day < RECENT_DAYS; day++) found->costs[day] = costs[day] > 0 ? clamped(costs[day]) : 0;
+    return prices.cells;
+}

@@ -1,0 +1,193 @@
+"""An entitlement says when the allowance runs out at the recent pace, and where the month ends."""
+
+import contextlib
+import datetime as dt
+
+import pytest
+
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    DimensionFilter,
+    Draw,
+    Event,
+    Feature,
+    MetricSchema,
+    Plan,
+)
+from tallymark_node import dev
+from tallymark_node.config import Settings
+
+pytestmark = pytest.mark.ci
+
+MINUTE = dt.timedelta(minutes=1)  # the test clock runs on
+
+
+def march(day, hour=0):
+    """Return a day of March 2027, which begins with a Monday. Day 0 is the last of February."""
+    return dt.datetime(2027, 3, 1, hour, tzinfo=dt.UTC) + dt.timedelta(days=day - 1)
+
+
+@contextlib.asynccontextmanager
+async def site(folder):
+    settings = Settings(port=0, data_dir=str(folder), partition_count=1, test_clock="2027-02-01")
+    async with dev.running(settings) as node, AsyncClient(node.address) as client:
+        models = [DimensionFilter(key="region"), DimensionFilter(key="model")]
+        await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM, filters=models))
+        await client.metrics.create(MetricSchema(code="images", agg_type=AggType.COUNT))
+        draws = [Draw("calls", by="model", rates={"large": 10}, otherwise=1), Draw("images", 5)]
+        await client.features.create(Feature("api", draws, name="API calls"))
+        await client.plans.create(Plan("hard", {"api": Allowance(2_000)}))
+        await client.plans.create(Plan("soft", {"api": Allowance(2_000, limit="soft")}))
+        yield client
+
+
+async def use(client, account, first, amounts, **properties):
+    """Send one event at noon for each day from `first` on."""
+    events = [
+        Event(account, "calls", amount, march(day, 12), properties, id=f"{day}{properties}")
+        for day, amount in enumerate(amounts, first)
+        if amount
+    ]
+    assert (await client.ingest(events)).ok
+
+
+async def estimate(client, account):
+    return (await client.entitlement(account, "api")).estimate
+
+
+async def pace(client, account):
+    found = await estimate(client, account)
+    return found and (found.per_day, found.days)
+
+
+async def runs_out(client, account, instant):
+    return abs((await estimate(client, account)).runs_out_at - instant) < MINUTE
+
+
+async def test_the_pace_is_that_of_the_last_week(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(15))
+        for account, first, amounts, expected in (
+            ("steady", 1, [100] * 14, (100, 7)),
+            ("grown", 1, [10] * 7 + [100] * 7, (100, 7)),
+            ("on-weekdays", 1, [70, 70, 70, 70, 70, 0, 0] * 2, (50, 7)),
+            ("twice-a-week", 1, [70, 0, 0, 70, 0, 0, 0] * 2, (20, 7)),
+            ("with-a-weekly-job", 1, ([640] + [10] * 6) * 2, (100, 7)),
+            ("with-an-import", 1, [100] * 11 + [50_000, 100, 100], (100, 7)),
+            ("only-an-import", 12, [50_000], None),
+            ("two-days-old", 13, [100, 100], None),
+            ("three-days-old", 12, [100, 100, 100], (100, 3)),
+            ("begun-in-the-evening", 11, [3, 100, 100, 100], (100, 3)),
+            ("quiet-for-a-week", 1, [100] * 7, (0, 7)),
+            ("gone", -10, [100] * 10, None),
+        ):
+            await use(client, account, first, amounts)
+            assert await pace(client, account) == expected, account
+
+
+async def test_the_pace_follows_rates_voids_and_loads(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(15))
+        await use(client, "acme", 1, [20] * 14)
+        await use(client, "acme", 1, [7] * 14, model="large", region="eu")
+        await client.ingest([Event("acme", "images", 9, march(day, 9)) for day in range(1, 15)] * 2)
+        assert await pace(client, "acme") == (100, 7)
+        await client.void("acme", "calls", id="14{'model': 'large', 'region': 'eu'}")
+        assert await pace(client, "acme") == (90, 7)
+        load = await client.loads.create("calls", "forgotten")
+        await client.ingest(
+            [Event("acme", load.code, 3, march(day), {"model": "large"}) for day in range(1, 15)]
+        )
+        assert await pace(client, "acme") == (90, 7)
+        await client.loads.apply("calls", "forgotten")
+        assert await pace(client, "acme") == (120, 7)
+        await client.loads.revert("calls", "forgotten")
+        assert await pace(client, "acme") == (90, 7)
+        await client.features.update(Feature("api", [Draw("calls", 7)]))
+        assert await pace(client, "acme") == (7 * 26, 7), "future usage has the new rates"
+
+
+async def test_a_month_ends_at_the_limit_or_with_overage(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(1))
+        for account, plan in (("hard", "hard"), ("soft", "soft"), ("slow", "hard"), ("over", "soft")):
+            await client.subscribe(account, plan)
+        await client.grant("free", "api", None)
+        await client.advance_clock(to=march(11))
+        for account, amount in (("hard", 100), ("soft", 100), ("slow", 10), ("over", 300), ("free", 100)):
+            await use(client, account, 1, [amount] * 10)
+        assert await runs_out(client, "hard", march(21))
+        assert await runs_out(client, "soft", march(21))
+        for account, total in (
+            ("hard", 2_000),
+            ("soft", 3_100),
+            ("slow", 310),
+            ("over", 9_300),
+            ("free", 3_100),
+        ):
+            found = await estimate(client, account)
+            assert found.month_total == total, account
+            assert abs(found.month_ends_at - march(32)) < MINUTE
+            assert (found.runs_out_at is None) == (account not in {"hard", "soft"})
+        over = await client.entitlement("over", "api")
+        assert (over.name, over.is_switch, over.amount, over.total_used) == ("API calls", False, 2_000, 3_000)
+        assert (await client.entitlements("over"))["api"].estimate == over.estimate
+
+
+async def test_credits_run_out_when_they_are_used_up_or_expire(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(1))
+        await client.grant("prepaid", "api", 10_000)
+        await client.grant("expiring", "api", 10_000, expires_at=march(13))
+        await client.grant("both", "api", 10_000, expires_at=march(13))
+        await client.grant("both", "api", 500)
+        await client.grant("renewed", "api", 1_500)
+        await client.grant("renewed", "api", 5_000, starts_at=march(14))
+        await client.grant("yearly", "api", 12_000, every="year")
+        await client.grant("daily", "api", 50, every="day", limit="soft", starts_at=march(1))
+        await client.grant("for-ever", "api", 2**62)
+        await client.advance_clock(to=march(11))
+        for account in ("prepaid", "expiring", "both", "renewed", "yearly", "daily", "for-ever"):
+            await use(client, account, 1, [100] * 10)
+        for account, instant in (
+            ("prepaid", march(101)),
+            ("expiring", march(13)),
+            ("both", march(18)),
+            ("yearly", march(121)),
+            ("daily", march(11, 12)),
+        ):
+            assert await runs_out(client, account, instant), account
+        for account in ("renewed", "for-ever"):
+            assert (await estimate(client, account)).runs_out_at is None
+
+
+async def test_days_on_which_a_limit_has_stopped_the_account_are_left_out(tmp_path):
+    async with site(tmp_path) as client:
+        await client.subscribe("acme", "hard")
+        await client.advance_clock(to=march(-1))
+        await use(client, "acme", -24, [100] * 20)
+        assert await pace(client, "acme") == (100, 7)
+        assert (await estimate(client, "acme")).month_total == 2_000
+        await client.advance_clock(to=march(3))
+        await use(client, "acme", 1, [100] * 2)
+        assert await pace(client, "acme") == (100, 7)
+        assert await runs_out(client, "acme", march(21))
+
+
+async def test_a_joined_account_keeps_its_own_pace(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(11))
+        await use(client, "acme", 1, [100] * 10)
+        await use(client, "acme-eu", 1, [30] * 10)
+        await client.accounts.join("acme-eu", into="acme")
+        assert (await pace(client, "acme"), await pace(client, "acme-eu")) == ((100, 7), (30, 7))
+
+
+async def test_seats_have_no_estimate(tmp_path):
+    async with site(tmp_path) as client:
+        await client.features.create(Feature("members"))
+        await client.grant("acme", "members", 5)
+        found = await client.entitlement("acme", "members")
+        assert (found.is_switch, found.amount, found.estimate) == (True, 5, None)

@@ -1,0 +1,62 @@
+"""Keeps a store's estimators, and has the cells at hand that they read (ADR 57)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.engine.fold_scheduler import Folding
+from tallymark_store.engine.ports import Offload
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.estimates import Estimator
+from tallymark_store.wal.errors import WouldWaitError
+from tallymark_store.wal.pages import PageCheck
+
+_UNFOLDED_MAX: Final = 100_000  # events for which an estimate waits: a few milliseconds of folding
+
+
+class Estimates:
+    """The estimators of the partitions that a store leads."""
+
+    def __init__(
+        self,
+        folding: Folding,
+        clock: Clock,
+        check_pages: PageCheck,
+        offload: Offload,
+    ) -> None:
+        self._folding = folding
+        self._clock = clock
+        self._check_pages = check_pages
+        self._offload = offload
+        self._known: dict[tuple[int, int], Estimator] = {}  # by partition and place
+
+    def of(self, partition: Partition, place: int) -> Estimator:
+        """Return the estimator of a feature. It serves until the caller's next `await`."""
+        found = self._known.get((partition.partition, place))
+        if found is None or not found.is_current(partition):
+            found = self._known[partition.partition, place] = Estimator(partition, place)
+        return found
+
+    def forget(self, number: int) -> None:
+        """Drop the estimators of a partition that this store leads no longer."""
+        self._known = {key: one for key, one in self._known.items() if key[0] != number}
+
+    async def wait_readable(self, partition: Partition, place: int, accounts: list[int]) -> None:
+        """Wait until some accounts' recent days are folded, and can be read without waiting for the disk.
+
+        The pace rests on complete days, so the events of the present need no fold. An entitlement is on request
+        paths, so an estimate rather lags than waits for a long fold, or for a thread that holds the totals.
+
+        Raises:
+            DamagedError, UnavailableError: as `Folding.wait_applied`.
+        """
+        if self._folding.lacks_late_records(partition):
+            is_brief = partition.high_watermark - partition.applied <= _UNFOLDED_MAX
+            if is_brief and not partition.fold.state.held and not partition.is_loading:
+                await self._folding.wait_applied(partition)
+        if partition.fold.state.spilled.files:
+            try:
+                self._check_pages(self.of(partition, place).wanted_units(accounts, self._clock.now_ns()))
+            except WouldWaitError as error:
+                await self._offload(error.wait)

@@ -1,0 +1,63 @@
+"""Reads an account's entitlement from the ledger, as of the end of the log."""
+
+from __future__ import annotations
+
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN
+from tallymark_protocol.messages import EntitlementResult, GrantBalance
+from tallymark_protocol.model import Allowance
+from tallymark_store.ledger.balances import Balance, balances_in_force
+from tallymark_store.ledger.cap_states import full_caps
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.estimates import Estimator
+
+
+def entitlement_result(
+    partition: Partition, estimator: Estimator, account: int, now_ns: int
+) -> EntitlementResult:
+    """Return an account's entitlement to an estimator's feature. Raises DamagedError."""
+    ledger, place = partition.judged.ledger, estimator.place
+    feature = ledger.features[place].feature
+    reserved = ledger.reservations.total(account, place, now_ns)
+    outlasting = ledger.outlasting.of(account, place, now_ns).covered if reserved else 0
+    balances = ledger.balances(account, place, now_ns)
+    in_force = balances_in_force(balances, now_ns)
+    return EntitlementResult(
+        [
+            GrantBalance(
+                one.amount,
+                int128.to_bytes(one.used),
+                int128.to_bytes(one.beyond),
+                one.starts_ns,
+                one.expires_ns,
+                one.window.start_ns,
+                one.window.end_ns,
+                _every_for_clients(one, in_force, ledger.features[place].default),
+                one.offset,
+                one.overage_max,
+                bool(one.every & EVERY_PLAN),
+                one.carried,
+            )
+            for one in balances
+        ],
+        now_ns,
+        partition.partition,
+        reserved - outlasting,
+        full_caps(ledger, account, place, now_ns),
+        outlasting,
+        estimator.estimate(account, balances, in_force, now_ns),
+        feature.name,
+        not feature.draws,
+    )
+
+
+def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
+    """Return how often an amount is there anew, so that clients of every release add up what is in force.
+
+    They take a default allowance for replaced wherever there is a grant in force. So beside such grants it is sent as one of them.
+    """
+    if balance.every == EVERY_ADDED:
+        return 0
+    if balance.every == EVERY_DEFAULT and balance in in_force and len(in_force) > 1 and default is not None:
+        return 0 if default.every is None else EVERY.index(default.every) + 1
+    return balance.every % EVERY_PLAN

@@ -1,0 +1,140 @@
+"""Estimates an account's pace, when its grants run out, and where its month ends (ADR 57).
+
+The rule is the core's `tm_estimate`. This module gathers its arguments: the recent days' costs from the fold's day
+cells, and the balances from the ledger.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+import numpy as np
+
+from tallymark_core import layouts
+from tallymark_core.library import Found, core
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_PLAN, UNLIMITED
+from tallymark_protocol.messages import PaceEstimate
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.wanted_units import WantedUnits, units_between
+from tallymark_store.ledger.balances import Balance
+from tallymark_store.partition.partition import Partition
+
+_REACH_NS: Final = 16 * DAY_NS  # no recent day begins earlier
+_BALANCE: Final = struct.Struct(f"{layouts.Balance.WORDS}q")
+_MONTH: Final = struct.Struct("<16xq16s16s")  # the end, `included` and `over` of a row of `tables.MONTH`
+# An account with more recent cells, as one with thousands of members, has its costs remembered for a while.
+_CELLS_MAX: Final = 512
+_REMEMBERED_NS: Final = 10 * SECOND_NS
+_REMEMBERED_MAX: Final = 4_096  # accounts
+
+
+class Estimator:
+    """Makes the estimates of one feature in one partition, while `is_current` holds.
+
+    Attributes:
+        place: of the feature.
+        sources: the rows of `layouts.CostSource`, one for each metric, load and set of voided events that counts.
+    """
+
+    def __init__(self, partition: Partition, place: int) -> None:
+        self._partition, self.place = partition, place
+        self._state = self._state_of(partition)
+        ledger, schemas = partition.judged.ledger, partition.judged.schemas
+        ledger.learn(schemas)
+        rows = []
+        for slot, drawing in ledger.metrics.drawing.items():
+            if drawing.place == place:
+                rows.append((slot, slot, 1))
+                parts = (one for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS])
+                rows += [(one.slot, slot, -1 if one.part.subtracts else 1) for one in parts]
+        rows = [row for row in rows if row[0] < partition.fold.schemas.count]
+        self.sources = np.array(rows, np.int64).reshape(-1, layouts.CostSource.WORDS)
+        self._sources = self.sources.tobytes(), len(rows)
+        self._recent, self._forecast = Found(layouts.RecentCosts.WORDS), Found(layouts.Forecast.WORDS)
+        self._remembered: dict[int, tuple[int, bytes]] = {}  # by account: until when, and its recent costs
+
+    @staticmethod
+    def _state_of(partition: Partition) -> tuple[object, ...]:
+        judged = partition.judged
+        return judged.ledger.versions, judged.schemas, judged.schemas.changes, partition.fold.schemas.count
+
+    def is_current(self, partition: Partition) -> bool:
+        """Return whether a partition has the features and metrics with which this object was made."""
+        return partition is self._partition and self._state == self._state_of(partition)
+
+    def wanted_units(self, accounts: list[int], now_ns: int) -> WantedUnits:
+        """Return the spilled cells of some accounts' recent days, so that a thread can load them first."""
+        slots = self.sources[:, layouts.CostSource.SLOT].tolist()
+        days = 0, max(now_ns - _REACH_NS, 0), now_ns
+        return units_between(self._partition.fold.state.spilled, slots, accounts, [days])
+
+    def estimate(
+        self, account: int, balances: list[Balance], in_force: list[Balance], now_ns: int
+    ) -> PaceEstimate | None:
+        """Return an account's estimate; None while there is too little to go by. Raises DamagedError."""
+        if not self._sources[1] or self._partition.judged.ledger.features[self.place].books is None:
+            return None
+        coming = [one for one in balances if now_ns < one.starts_ns < one.expires_ns]
+        packed = b"".join(map(_packed, in_force + coming))
+        recent = self._recent_costs(account, now_ns)
+        core.estimate(recent, packed, len(in_force) + len(coming), now_ns, self._forecast.address)
+        cost, days, runs_out_ns, room, resets_ns = self._forecast.words
+        if not days:
+            return None
+        end_ns, included, over = self._month(account, now_ns)
+        more = (cost * (end_ns - now_ns) + days * DAY_NS // 2) // (days * DAY_NS)
+        is_only_metered = over and not in_force  # no take is allowed, so the usage isn't taken
+        if room != UNLIMITED and resets_ns >= end_ns and not is_only_metered:
+            more = min(more, room)
+        return PaceEstimate(cost, days, runs_out_ns, min(included + over + more, limits.VALUE_MAX), end_ns)
+
+    def _recent_costs(self, account: int, now_ns: int) -> int | bytes:
+        """Return an account's `layouts.RecentCosts`, or their address."""
+        if account in self._remembered and now_ns < self._remembered[account][0]:
+            return self._remembered[account][1]
+        fold = self._partition.fold
+        cells = core.read_recent_costs(
+            self._partition.judged.ledger.tables.native.address,
+            fold.state.arrays.native.address,
+            fold.schemas.arrays.native.address,
+            fold.dimensions.arrays.native.address,
+            *self._sources,
+            account,
+            now_ns,
+            self._recent.address,
+        )
+        if cells < 0:
+            raise fold.state.spilled.damaged(-1)
+        if cells > _CELLS_MAX:
+            if len(self._remembered) >= _REMEMBERED_MAX:
+                self._remembered.clear()
+            self._remembered[account] = now_ns + _REMEMBERED_NS, self._recent.array.tobytes()
+        return self._recent.address
+
+    def _month(self, account: int, now_ns: int) -> tuple[int, int, int]:
+        """Return the end of an account's running month, and the month's included usage and overage."""
+        ledger = self._partition.judged.ledger
+        first = core.first_grant(ledger.tables.native, account, self.place)
+        row = -1 if first < 0 else core.find_month(ledger.tables.native, first, now_ns)
+        if row < 0:
+            return ledger.month_of(account, self.place, now_ns).end_ns, 0, 0
+        end_ns, included, over = _MONTH.unpack_from(ledger.tables.months[row].data)
+        return end_ns, int128.from_bytes(included), int128.from_bytes(over)
+
+
+def _packed(balance: Balance) -> bytes:
+    """Return a balance as the core's `tm_balance`."""
+    amount, window, every = balance.amount, balance.window, balance.every
+    return _BALANCE.pack(
+        UNLIMITED if amount == UNLIMITED else max(amount - balance.used, 0),
+        min(balance.beyond, limits.VALUE_MAX),
+        balance.overage_max,
+        max(window.start_ns, balance.starts_ns),
+        min(window.end_ns, balance.expires_ns),
+        window.end_ns < TIME_END_NS or bool(every & EVERY_PLAN),
+    )
