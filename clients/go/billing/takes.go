@@ -24,6 +24,7 @@ type Decision struct {
 	Allowed    bool
 	Left       string // of the grants; empty: unlimited
 	Cap        string // the code of the cap that refused the request
+	CapLeft    string `json:"cap_left"` // what is left of that cap in its window, if it refused for lack of room
 	Message    string // why a take was refused, or why a cap refused a reservation
 	RetryAfter int    `json:"retry_after"` // in how many seconds a refused request may find room; 0: waiting won't help
 }

@@ -244,9 +244,9 @@ export class Client {
 
   async #hold(account, feature, amount, options, timeoutMs) {
     const id = options.id ?? newId();
-    const { allowed, left, expiresAt, cap, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) }, timeoutMs);
+    const { allowed, left, expiresAt, cap, capLeft, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) }, timeoutMs);
     await this.#tracker.learnCluster();
-    if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, retryAfter });
+    if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, capLeft, retryAfter });
     return { id, left, expiresAt };
   }
 

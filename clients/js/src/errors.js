@@ -42,10 +42,11 @@ export class OutboxFullError extends BackpressureError {
 export class LimitReachedError extends TallymarkError {
   name = "LimitReachedError";
 
-  constructor(message, left, { cap = null, retryAfter = null } = {}) {
+  constructor(message, left, { cap = null, capLeft = null, retryAfter = null } = {}) {
     super(message, { code: "limit_reached" });
     this.left = left;
     this.cap = cap;
+    this.capLeft = capLeft;
     this.retryAfter = retryAfter;
   }
 }

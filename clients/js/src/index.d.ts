@@ -201,6 +201,8 @@ export interface Taken {
   reason: "limit_reached" | "no_feature" | null;
   /** The code of the cap that refused the event. */
   cap: string | null;
+  /** What is left of that cap in its window, if it refused for lack of room. */
+  capLeft: Exact | null;
   /** Why the event was refused, as a sentence; empty if it is stored. */
   message: string;
   /** After how many seconds a refused event may find room, for a `Retry-After` header. Null if waiting won't help. */
@@ -940,5 +942,6 @@ export class LimitReachedError extends TallymarkError {
   readonly left: Exact;
   /** As in `Taken`. */
   readonly cap: string | null;
+  readonly capLeft: Exact | null;
   readonly retryAfter: number | null;
 }

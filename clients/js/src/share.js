@@ -78,6 +78,6 @@ export class Share {
   take(cost) {
     this.#remaining -= cost;
     const left = this.#left === null ? null : amountText(this.#left + this.#remaining * BigInt(this.rate) / 10n ** BigInt(this.#answer.rateDecimals ?? 0));
-    return { allowed: true, left, resetsAt: this.#answer.resetsAt, reason: null, over: this.#answer.over, cap: null, message: "", retryAfter: null };
+    return { allowed: true, left, resetsAt: this.#answer.resetsAt, reason: null, over: this.#answer.over, cap: null, capLeft: null, message: "", retryAfter: null };
   }
 }

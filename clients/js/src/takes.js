@@ -8,7 +8,7 @@ import { canRefund, newRefundable, TAKE_ID_PREFIX } from "./refunds.js";
 const UNCHECKED = "tallymark.unchecked"; // a property of events that `otherwise` has allowed
 const REPORT_MS = 1_000; // between two reports of such takes
 
-const unanswered = (allowed) => ({ allowed, left: null, resetsAt: null, reason: null, over: "0", cap: null, message: "", retryAfter: null, isUnanswered: true });
+const unanswered = (allowed) => ({ allowed, left: null, resetsAt: null, reason: null, over: "0", cap: null, capLeft: null, message: "", retryAfter: null, isUnanswered: true });
 
 export class Takes {
   unchecked = 0; // takes that `otherwise` has allowed

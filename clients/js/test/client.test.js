@@ -406,7 +406,7 @@ test("caps keep the spelling of their values, and name themselves in refusals an
 
   assert.equal((await admin.take("team", metric, 30, of("bigBoss"))).cap, null);
   const refused = await admin.take("team", metric, 1, of("bigBoss"));
-  assert.deepEqual([refused.allowed, refused.cap, refused.retryAfter > 17_000], [false, "member", true]);
+  assert.deepEqual([refused.allowed, refused.cap, refused.capLeft, refused.retryAfter > 17_000], [false, "member", "0", true]);
   assert.match((await admin.take("team", metric, 1)).message, /needs the property 'teamMember'/);
   await admin.reserve("team", "capped", 8, async (job) => {
     await assert.rejects(admin.hold("team", "capped", 8, of(8, "extraLarge")), (error) => error instanceof LimitReachedError && error.cap === "large" && error.retryAfter > 17_000 && /the cap 'large'/.test(error.message));

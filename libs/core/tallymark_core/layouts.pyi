@@ -807,6 +807,7 @@ class CapState:
     RULE: int
     REASON: int
     RETRY_NS: int
+    LEFT: int
     WORDS: int
 
 class CapRequest:

@@ -177,6 +177,12 @@ class LimitReachedError(TallymarkError):
         return value if type(value) is str else None
 
     @property
+    def cap_left(self) -> int | None:
+        """What is left of that cap in its running window; None unless it refused for lack of room."""
+        value = self.details.get("cap_left")
+        return value if type(value) is int else None
+
+    @property
     def retry_after(self) -> int | None:
         """The seconds until the request may find room, or None if waiting won't help."""
         value = self.details.get("retry_after")

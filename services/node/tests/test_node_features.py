@@ -363,14 +363,21 @@ def test_all_of_it_over_http(client, api):
     assert found.pop("resets_at")
     assert found.pop("retry_after") > 0
     assert "too little left" in found.pop("message")
-    assert found == {"allowed": False, "left": "7.75", "reason": "limit_reached", "over": "0", "cap": None}
+    assert found == {
+        "allowed": False,
+        "left": "7.75",
+        "reason": "limit_reached",
+        "over": "0",
+        "cap": None,
+        "cap_left": None,
+    }
     hold = {"account": "web", "feature": "budget", "id": "job", "amount": 5}
     found = api("POST", "/v1/reservations", hold)[1]
     assert (found["allowed"], found["left"]) == (True, "2.75")
     found = api("POST", "/v1/reservations", hold | {"id": "job2"})[1]
     assert "too little left" in found.pop("message")
     found.pop("retry_after")
-    assert found == {"allowed": False, "left": "2.75", "expires_at": None, "cap": None}
+    assert found == {"allowed": False, "left": "2.75", "expires_at": None, "cap": None, "cap_left": None}
     settled = {"account": "web", "feature": "budget", "id": "job", "used": {"eur": "0.75"}}
     assert [api("POST", "/v1/reservations/settle", settled)[0] for _ in range(2)] == [204, 204]
     found = api("GET", "/v1/entitlements?account=web&feature=budget")[1]

@@ -82,7 +82,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
-    left: int | None  # the amount remaining after the event; None if unlimited or unknown
+    left: int | None  # the balance after the event, whatever the caps allow; None if unlimited or unknown
     # When the next recurring grant resets, or for a refusal when another allowance starts before that; None if neither happens.
     resets_at: dt.datetime | None
     reason: Reason | None  # why the event was refused; None if it was not
@@ -90,6 +90,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     is_certain: bool = True  # False if the server didn't respond, and `allowed` is the caller's `otherwise`
     over: int = 0  # the account's overage in the current window, after the event
     cap: str | None = None  # the code of the cap that refused the event
+    cap_left: int | None = None  # what is left of that cap in its window, if it refused for lack of room
     retry_at: dt.datetime | None = None  # when a refused event may find room; None if waiting won't help
     retry_after: int | None = None  # the same in whole seconds from now, for a `Retry-After` header
 
@@ -222,6 +223,7 @@ def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
                 message=message if cap is None else refusal_text(cap),
                 over=0 if room is None else room.over,
                 cap=None if cap is None else cap.code,
+                cap_left=None if cap is None else cap.left,
                 retry_at=_instant(retry_ns),
                 retry_after=None
                 if retry_ns >= TIME_END_NS

@@ -41,9 +41,10 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True):
 
     at: dt.datetime
     amount: int  # the requested amount of the feature
-    left: int  # the amount that remained at that time
+    left: int  # the balance at that time, whatever the caps allowed
     over: int  # the account's overage at that time; a soft limit refuses at its overage cap
     cap: str | None = None  # the code of the cap that refused the request
+    cap_left: int | None = None  # what was left of that cap, if it refused for lack of room
     is_reservation: bool  # False for a take
 
 
@@ -78,6 +79,7 @@ def refusals_of(result: RefusalsResult) -> Refusals:
             left=row.left,
             over=row.over,
             cap=row.cap or None,
+            cap_left=row.cap_left,
             is_reservation=row.is_reservation,
         )
         for row in result.last

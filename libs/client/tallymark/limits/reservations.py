@@ -320,7 +320,12 @@ def held_or_refused(answer: Taken, feature: str) -> Taken:
             raise InvalidRequestError(answer.message, details={"reason": answer.reason})
         raise LimitReachedError(
             answer.message if answer.cap else f"the account has {answer.left} of {feature!r:.80} left",
-            details={"left": answer.left, "cap": answer.cap, "retry_after": answer.retry_after},
+            details={
+                "left": answer.left,
+                "cap": answer.cap,
+                "cap_left": answer.cap_left,
+                "retry_after": answer.retry_after,
+            },
         )
     if answer.resets_at is not None and answer.resets_at.timestamp() == 0:
         raise AlreadyExistsError(

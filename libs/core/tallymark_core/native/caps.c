@@ -323,18 +323,29 @@ static int64_t refusal_by(
     return tally->used >= rule->values_max ? REFUSED_VALUES : 0;
 }
 
+/* Return what is left of a cap that has refused an event; -1 if the refusal isn't about amounts. */
+static int64_t left_of(int64_t amount, const tm_cap *rule, const use *event, int64_t reason, tm_tally tally) {
+    if (reason != REFUSED_FULL && reason != REFUSED_TOO_LARGE) return -1;
+    /* The overage of reservations and of earlier events of the payload is in no count yet. */
+    int64_t pending = rule->is_of_overage ? max_i64(event->place - event->cost, 0) : 0;
+    wide left = (wide)amount - tally.used - pending;
+    return left > 0 ? clamped(left) : 0;
+}
+
 /* Return whether all caps have room. Otherwise the state names the cap that has room again last. */
 static bool has_room_in_all(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
     tm_cap_state *state = caps->state;
     for (state->retry_ns = 0; rule->shape.checksum; rule++) {
         tm_tally tally = {0};
-        int64_t reason = refusal_by(caps, ledger, rule, event, match_of(caps, rule, sets), &tally);
+        match found = match_of(caps, rule, sets);
+        int64_t reason = refusal_by(caps, ledger, rule, event, found, &tally);
         int64_t retry_ns = reason == REFUSED_FULL || reason == REFUSED_VALUES ? tally.end_ns : TIME_END;
         if (!reason || retry_ns <= state->retry_ns) continue;
         state->rule = rule - caps->rules;
         state->reason = reason;
         state->retry_ns = retry_ns;
+        state->left = left_of(amount_for(caps, rule, found.value), rule, event, reason, tally);
     }
     return state->retry_ns == 0;
 }

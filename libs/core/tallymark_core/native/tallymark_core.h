@@ -1209,6 +1209,7 @@ typedef struct {
     int64_t rule; /* that has refused */
     int64_t reason;
     int64_t retry_ns;
+    int64_t left; /* of the cap that has refused; -1 if the refusal isn't about amounts */
 } tm_cap_state;
 
 typedef struct {

@@ -53,6 +53,7 @@ class CapRefusal(Message, frozen=True):
     reason: CapRefusalReason
     retry_ns: int  # when the event would find room; 2^63-1: never
     dimensions: list[str] = []  # that the cap goes by
+    left: int | None = None  # of the cap, in its running window; only for "full" and "too_large"
 
 
 class Room(Message, frozen=True):

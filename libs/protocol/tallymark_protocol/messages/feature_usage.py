@@ -101,6 +101,7 @@ class RefusalRow(Message, frozen=True):
     over: int
     is_reservation: bool
     cap: str = ""  # that has refused
+    cap_left: int | None = None  # as `CapRefusal.left`
 
 
 class RefusalsResult(Message, frozen=True):

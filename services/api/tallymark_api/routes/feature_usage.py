@@ -50,6 +50,9 @@ class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
     over: str
     is_reservation: bool
     cap: Annotated[str | None, Meta(description="The code of the cap that refused it.")]
+    cap_left: Annotated[
+        str | None, Meta(description="What was left of that cap, if it refused for lack of room.")
+    ]
 
 
 class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +101,7 @@ async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocu
             over=values.shown(one.over, decimals),
             is_reservation=one.is_reservation,
             cap=one.cap,
+            cap_left=values.shown_amount(one.cap_left, decimals),
         )
         for one in found.last
     ]

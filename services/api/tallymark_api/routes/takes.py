@@ -22,8 +22,13 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.rules.access import Right
 
 _VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
-_LEFT = Annotated[str | None, Meta(description="The amount left after this request. Null: unlimited.")]
+_LEFT = Annotated[
+    str | None, Meta(description="The balance after this request, whatever the caps allow. Null: unlimited.")
+]
 _CAP = Annotated[str | None, Meta(description="The code of the cap that refused the request.")]
+_CAP_LEFT = Annotated[
+    str | None, Meta(description="What is left of that cap in its window, if it refused for lack of room.")
+]
 _RETRY_AFTER = Annotated[
     int | None,
     Meta(description="After how many seconds a refused request may find room. Null: waiting won't help."),
@@ -57,6 +62,7 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     ]
     over: Annotated[str, Meta(description="The account's overage in the current window, after this request.")]
     cap: _CAP
+    cap_left: _CAP_LEFT
     message: Annotated[str, Meta(description="Why the request was refused, as a sentence.")]
     retry_after: _RETRY_AFTER
 
@@ -81,6 +87,7 @@ class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
     left: _LEFT
     expires_at: str | None
     cap: _CAP = None
+    cap_left: _CAP_LEFT = None
     message: str = ""
     retry_after: _RETRY_AFTER = None
 
@@ -145,6 +152,7 @@ async def take(context: ApiContext, call: Call) -> Answer:
             reason=None if found.reason is None else found.reason.name.lower(),
             over=values.shown(found.over, decimals),
             cap=found.cap,
+            cap_left=values.shown_amount(found.cap_left, decimals),
             message=found.message,
             retry_after=found.retry_after,
         ),
@@ -182,6 +190,7 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
                 left=left,
                 expires_at=None,
                 cap=error.cap,
+                cap_left=values.shown_amount(error.cap_left, decimals),
                 message=error.message
                 if error.cap
                 else "the account has too little left for this reservation",

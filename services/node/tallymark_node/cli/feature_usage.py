@@ -65,7 +65,7 @@ def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
             "at": output.iso(to_ns(one.at)),
             **output.exact(amount=one.amount, left=one.left, over=one.over),
             "is_reservation": one.is_reservation,
-            **({"cap": one.cap} if one.cap else {}),
+            **({"cap": one.cap, **output.exact(cap_left=one.cap_left)} if one.cap else {}),
         }
         for one in refusals.last
     ]
@@ -94,8 +94,11 @@ def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
             output.moment(to_ns(one.at)),
             ("reservation" if one.is_reservation else "take")
             + (f", by the cap {one.cap}" if one.cap else ""),
-            *(amount_text(amount, measure) for amount in (one.amount, one.left, one.over)),
+            amount_text(one.amount, measure),
+            "" if one.cap_left is None else amount_text(one.cap_left, measure),
+            *(amount_text(amount, measure) for amount in (one.left, one.over)),
         )
         for one in refusals.last
     ]
-    output.table(("refused at (UTC)", "call", "amount", "left", "over"), rows, numbers={2, 3, 4})
+    columns = ("refused at (UTC)", "call", "amount", "left of cap", "left", "overage")
+    output.table(columns, rows, numbers={2, 3, 4, 5})

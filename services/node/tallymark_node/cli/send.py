@@ -143,15 +143,20 @@ def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
     retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
     if options.as_json:
         left = output.exact(left=output.plain(taken.left, decimals_of(measure) or 0))
-        refusal = {"cap": taken.cap, "retry_at": output.iso(retry_ns), "retry_after": taken.retry_after}
+        refusal = {
+            "cap": taken.cap,
+            **output.exact(cap_left=output.plain(taken.cap_left, decimals_of(measure) or 0)),
+            "retry_at": output.iso(retry_ns),
+            "retry_after": taken.retry_after,
+        }
         output.document(
             {"allowed": taken.allowed, **left, "message": taken.message, **({} if taken else refusal)}
         )
     else:
         outcome = "stored" if taken else f"refused: {taken.message}"
-        if (
-            taken.left is not None and taken.cap is None
-        ):  # beside a cap, it would read as what the cap has left
+        if taken.cap_left is not None:
+            outcome += f"; {amount_text(taken.cap_left, measure)} left of the cap"
+        elif taken.left is not None and taken.cap is None:
             outcome += f"; {amount_text(taken.left, measure)} left"
         output.line(outcome + ("" if retry_ns is None else f"; retry at {output.moment(retry_ns)} UTC"))
     return None if taken else STATUS_REFUSED

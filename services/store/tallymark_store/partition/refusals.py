@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from tallymark_protocol import limits
 from tallymark_protocol.messages import RefusalRow, RefusalsResult
 
-_ROW: Final = struct.Struct("<4q?")  # the numbers of a `RefusalRow`
+_ROW: Final = struct.Struct("<4q?q")  # the numbers of a `RefusalRow`
 
 
 class _Refused(NamedTuple):
@@ -38,7 +38,12 @@ class Refusals:
         """Remember a refusal; `place` is that of its feature."""
         number, since_ns, rows, caps = self._known.pop((account, place), (0, self._since_ns, b"", ()))
         newest = _ROW.pack(
-            row.time_ns, min(row.amount, limits.VALUE_MAX), row.left, row.over, row.is_reservation
+            row.time_ns,
+            min(row.amount, limits.VALUE_MAX),
+            row.left,
+            row.over,
+            row.is_reservation,
+            -1 if row.cap_left is None else row.cap_left,
         )
         self._known[account, place] = _Refused(
             number + 1,
@@ -57,5 +62,8 @@ class Refusals:
             feature,
             number,
             since_ns,
-            [RefusalRow(*(*row, cap)) for row, cap in zip(_ROW.iter_unpack(rows), caps, strict=True)],
+            [
+                RefusalRow(*(*row, cap, None if left < 0 else left))
+                for (*row, left), cap in zip(_ROW.iter_unpack(rows), caps, strict=True)
+            ],
         )

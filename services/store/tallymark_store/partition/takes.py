@@ -343,11 +343,8 @@ def _judge_takes(
             else:
                 verdicts[event] = int(Reason.LIMIT_REACHED)
                 left, _, over, _ = _room_after(standing, used, reserved)
-                refusals.note(
-                    account,
-                    place,
-                    RefusalRow(append_ns, cost, left, over, until_ns >= 0, "" if cap is None else cap.code),
-                )
+                by_cap = ("", None) if cap is None else (cap.code, cap.left)
+                refusals.note(account, place, RefusalRow(append_ns, cost, left, over, until_ns >= 0, *by_cap))
         left, resets_ns, over, _ = _room_after(standing, used, reserved)
         is_held = until_ns >= 0 and not (is_new and (cap is not None or not has_room))
         rooms.append((left, until_ns if is_held else resets_ns, over, cap))

@@ -201,6 +201,7 @@ class Caps:
                     _REASONS[state[CapState.REASON] - 1],
                     state[CapState.RETRY_NS],
                     [*filter(None, [cap.per]), *cap.where],
+                    None if state[CapState.LEFT] < 0 else state[CapState.LEFT],
                 )
             self._serve(found, TENTATIVE, now_ns)
         return None
