@@ -35,6 +35,7 @@ from tallymark_bench import (
     scaling,
     taking,
     voiding,
+    what_if,
 )
 from tallymark_bench.closed_loop import Load, closed_loop
 from tallymark_bench.figures import BATCH, Figure, Options, rate
@@ -381,6 +382,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "grants": taking.grants,
     "caps": caps.caps,
     "plans": plans.plans,
+    "what-if": what_if.what_if,
     "voids": voiding.voids,
     "backdating": backdating.backdating,
     "corrections": voiding.corrections,

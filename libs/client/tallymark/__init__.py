@@ -48,6 +48,16 @@ from tallymark.answers.results import (
     Usage,
 )
 from tallymark.answers.subscriptions import AllowanceChange, Migration, ScheduledChange, Subscription
+from tallymark.answers.what_if import (
+    WhatIf,
+    WhatIfAccount,
+    WhatIfCap,
+    WhatIfFeature,
+    WhatIfMonth,
+    WhatIfOutcome,
+    WhatIfTotals,
+    WhatIfUnknown,
+)
 from tallymark.blocking import (
     Accounts,
     BlockingAlerts,
@@ -257,6 +267,14 @@ __all__ = [
     "Voided",
     "Webhook",
     "Webhooks",
+    "WhatIf",
+    "WhatIfAccount",
+    "WhatIfCap",
+    "WhatIfFeature",
+    "WhatIfMonth",
+    "WhatIfOutcome",
+    "WhatIfTotals",
+    "WhatIfUnknown",
     "billed_to",
     "current_billing_period",
     "current_month",

@@ -16,12 +16,12 @@ import msgspec
 
 from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import DefaultPlan, encode_feature
+from tallymark_protocol.definitions.features import encode_feature
 from tallymark_protocol.definitions.plans import (
     PlanRecord,
     check_fits,
     check_plan,
-    group_of,
+    default_plan_of,
     is_same_definition,
 )
 from tallymark_protocol.errors import (
@@ -40,7 +40,7 @@ from tallymark_protocol.messages import (
     PlansResult,
     PlanUpdate,
 )
-from tallymark_protocol.model import Allowance, Plan
+from tallymark_protocol.model import Plan
 from tallymark_runtime.catalogs.plans import (
     PLANS,
     PLANS_VERSION,
@@ -146,7 +146,7 @@ class PlanAdmin:
                 "can't skip version numbers",
                 ["ingest"],
             )
-        features = await self._features(plan, old)
+        features = await read_features(self._coordinator, plan, old)
         if isinstance(call, PlanPreview):
             return plan
         uids = {code: feature_of(features[code]).uid for code in plan.features}
@@ -204,17 +204,20 @@ class PlanAdmin:
                 code=ErrorCode.INVALID_SCHEMA,
             )
 
-    async def _features(self, plan: Plan, old: PlanRecord | None) -> dict[str, KeyValue]:
-        """Return by code the features of a plan, and those that have its former version as their default."""
-        former = old.plan.features if old is not None and old.plan.default else {}
-        codes = sorted({*plan.features, *former})
-        read = await self._coordinator.txn([], [Get(feature_key(code)) for code in codes])
-        found = {code: items[0] for code, items in zip(codes, read.results, strict=True) if items}
-        for code, allowance in plan.features.items():
-            if code not in found:
-                raise NotFoundError(f"there is no feature {code!r:.80}")
-            check_fits(allowance, feature_of(found[code]))
-        return found
+
+async def read_features(
+    coordinator: Coordinator, plan: Plan, old: PlanRecord | None = None
+) -> dict[str, KeyValue]:
+    """Return by code the features of a plan, and those that have its former version as their default."""
+    former = old.plan.features if old is not None and old.plan.default else {}
+    codes = sorted({*plan.features, *former})
+    read = await coordinator.txn([], [Get(feature_key(code)) for code in codes])
+    found = {code: items[0] for code, items in zip(codes, read.results, strict=True) if items}
+    for code, allowance in plan.features.items():
+        if code not in found:
+            raise NotFoundError(f"there is no feature {code!r:.80}")
+        check_fits(allowance, feature_of(found[code]))
+    return found
 
 
 def _check_beside_others(
@@ -242,10 +245,7 @@ def _default_changes(plan: Plan, features: dict[str, KeyValue]) -> list[Operatio
     """Return the changes that give features the allowances of a default plan, or take those of its former version away."""
     found: list[Operation] = []
     for code, item in features.items():
-        record, default = feature_of(item), None
-        if plan.default and (one := plan.features.get(code)) is not None:
-            allowance = Allowance(one.amount, one.every, one.limit, one.max_overage, caps=one.caps)
-            default = DefaultPlan(plan.code, plan.version, group_of(plan), allowance)
+        record, default = feature_of(item), default_plan_of(plan, code) if plan.default else None
         if default is not None or (record.plan is not None and record.plan.code == plan.code):
             record = msgspec.structs.replace(
                 record, uid=record.uid - item.create_revision, version=record.version + 1, plan=default

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from tallymark_ingest.plan_drafts import draft_record
 from tallymark_protocol.definitions.plans import PlanRecord, check_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
@@ -27,6 +28,8 @@ from tallymark_protocol.messages import (
     SubscriptionList,
     SubscriptionsResult,
     SubscriptionUpdate,
+    WhatIfPage,
+    WhatIfStep,
 )
 from tallymark_protocol.rules.subscriptions import check_change
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
@@ -35,6 +38,7 @@ from tallymark_runtime.coordinator.port import Coordinator
 
 _ANSWERS: Final[dict[type, type[Message]]] = {
     MigrationStep: MigrationResult,
+    WhatIfStep: WhatIfPage,
     EntitlementList: EntitlementsResult,
 }
 
@@ -64,7 +68,7 @@ class SubscriptionCalls:
             return SubscriberCounts(await self.counts())
         if isinstance(call, SubscriptionChange):
             check_change(call)
-        if isinstance(call, SubscriberList | MigrationStep):
+        if isinstance(call, SubscriberList | MigrationStep | WhatIfStep):
             partition = call.partition
             if not 0 <= partition < self._partition_count or call.cursor < 0:
                 raise InvalidRequestError(f"there is no page {call.cursor} of partition {partition}")
@@ -79,6 +83,8 @@ class SubscriptionCalls:
     async def _plan_of(self, call: SubscriptionCall) -> PlanRecord | None:
         if isinstance(call, SubscriptionList | EntitlementList | SubscriberCount):
             return None
+        if isinstance(call, WhatIfStep):
+            return await draft_record(self._coordinator, call)
         if not isinstance(call, Subscribe | MigrationStep) and not call.plan:
             return None
         check_name(call.plan, "the plan code")

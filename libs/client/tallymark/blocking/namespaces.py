@@ -71,6 +71,7 @@ class Plans(Namespace):
     subscriber_counts = blocking(AsyncPlans.subscriber_counts)
     subscribers = iterating(AsyncPlans.subscribers)
     migrate = blocking(AsyncPlans.migrate)
+    what_if = blocking(AsyncPlans.what_if)
 
 
 class Caps(Namespace):

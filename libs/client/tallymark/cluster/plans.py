@@ -5,12 +5,13 @@ from __future__ import annotations
 import builtins
 import re
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Final, Literal
 
 import msgspec
 
 from tallymark.answers.subscriptions import AllowanceChange, Migration, Subscription, subscription_of
+from tallymark.answers.what_if import WhatIf, what_if_of
 from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.calls import AsyncCalls
@@ -85,6 +86,48 @@ class AsyncPlans:
         """Return a plan with the version that `create` or `update` would give it, and store nothing. Raises as they do."""
         check_plan(plan)
         return (await self._ask(messages.PlanPreview(plan), timeout))[0]
+
+    async def what_if(
+        self,
+        plan: Plan,
+        *,
+        instead_of: str | None = None,
+        versions: Iterable[int] | None = None,
+        months: int = 3,
+        timeout: float | None = None,
+    ) -> WhatIf:
+        """Replay the last months of a plan's accounts as if they had had `plan`, and store nothing.
+
+        The result has each account and each feature whose allowance would change: who would have been over or refused, from which
+        day and by how much, beside what has happened.
+
+        Args:
+            plan: a changed plan, a new plan, or a stored version.
+            instead_of: the code of the plan whose accounts are replayed; None means the code of `plan`.
+            versions: replay only the subscribers of these versions, as a migration moves them.
+            months: the number of whole billing months before each account's current month, up to 12.
+            timeout: in seconds, for each step.
+
+        Raises:
+            NotFoundError: there is no such plan to replace, no such version, or no such feature.
+            InvalidRequestError: the definition is invalid, or a new plan lacks `instead_of`.
+        """
+        check_plan(plan)
+        code, listed = (
+            plan.code if instead_of is None else instead_of,
+            None if versions is None else [*versions],
+        )
+        step = checked(messages.WhatIfStep(0, plan, code, listed, months), "a replay")
+        partitions, pages = await self._client._partitions(None, timeout), []
+        for partition in partitions:
+            cursor = 0
+            while cursor >= 0:
+                asked = msgspec.structs.replace(step, partition=partition, cursor=cursor)
+                page: messages.WhatIfPage = await self._client._call_new(asked, messages.WhatIfPage, timeout)
+                pages.append(page)
+                cursor = page.cursor
+        await self._client._check_unmoved(partitions, None, timeout)
+        return await what_if_of(step, pages)
 
     async def get(self, code: str, *, version: int | None = None, timeout: float | None = None) -> Plan:
         """Return a plan's current version, or an earlier one.

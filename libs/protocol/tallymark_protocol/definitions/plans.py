@@ -10,7 +10,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import check_caps
-from tallymark_protocol.definitions.features import FeatureRecord, check_amount, overage_max_of
+from tallymark_protocol.definitions.features import DefaultPlan, FeatureRecord, check_amount, overage_max_of
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.model import Allowance, Plan
 
@@ -29,6 +29,14 @@ class PlanRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 def group_of(plan: Plan) -> str:
     """Return the key that a plan shares with the plans that it replaces."""
     return f"+{plan.group or plan.code}" if plan.kind == "add_on" else plan.group
+
+
+def default_plan_of(plan: Plan, feature: str) -> DefaultPlan | None:
+    """Return what a plan includes of a feature as the default plan; None if it doesn't list the feature."""
+    if (one := plan.features.get(feature)) is None:
+        return None
+    allowance = Allowance(one.amount, one.every, one.limit, one.max_overage, caps=one.caps)
+    return DefaultPlan(plan.code, plan.version, group_of(plan), allowance)
 
 
 def is_same_definition(one: Plan, other: Plan) -> bool:

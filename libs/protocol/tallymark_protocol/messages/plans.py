@@ -9,6 +9,7 @@ from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.features import EntitlementResult
 from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.what_if import WhatIfStep
 from tallymark_protocol.model import Allowance, Plan, PlanKind, Term
 
 # When a change takes effect; a number is an instant. None: a downgrade waits for the term's end, and other changes don't.
@@ -247,7 +248,13 @@ SubscriptionChange = (
     | SubscriptionWithdrawKind
 )
 SubscriptionCall = (
-    SubscriptionChange | SubscriptionList | SubscriberList | SubscriberCount | MigrationStep | EntitlementList
+    SubscriptionChange
+    | SubscriptionList
+    | SubscriberList
+    | SubscriberCount
+    | MigrationStep
+    | EntitlementList
+    | WhatIfStep
 )
 
 
@@ -256,7 +263,6 @@ class StoreSubscriptions(Message, frozen=True, tag="store_subscriptions"):
 
     partition: int
     call: SubscriptionCall
-    plan: PlanRecord | None = (
-        None  # the version that a Subscribe or a MigrationStep names, or the current version
-    )
+    # The version that a Subscribe or a MigrationStep names, the plan of a WhatIfStep, or the current version.
+    plan: PlanRecord | None = None
     audit: AuditEntry | None = None  # is stored with the change, if there is one

@@ -139,6 +139,7 @@ from tallymark_protocol.messages import (
     WebhookDelete,
     WebhookList,
     WebhookRedeliver,
+    WhatIfStep,
 )
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import EventSource, Feature, MetricSchema
@@ -200,6 +201,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     SubscriberCount: frozenset({Right.READ, Right.MANAGE}),
     SubscriberList: frozenset({Right.READ}),
     MigrationStep: frozenset({Right.MANAGE}),  # and `credit`, unless it is a preview
+    WhatIfStep: frozenset({Right.READ}),
     Subscribe: frozenset({Right.CREDIT}),
     SubscribeWithTerms: frozenset({Right.CREDIT}),
     SubscriptionUpdate: frozenset({Right.CREDIT}),
@@ -317,6 +319,7 @@ _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
     SubscriberCount,
     SubscriberList,
     MigrationStep,
+    WhatIfStep,
     AccountList,
     AccountErase,
     ErasureGet,

@@ -18,6 +18,7 @@ from tallymark_documents.plans import (
     plan_document,
     plan_of,
 )
+from tallymark_documents.what_if import WhatIfDocument, what_if_document
 from tallymark_protocol.rules.access import Right
 
 
@@ -43,6 +44,20 @@ class MigrationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
         Meta(description="Default: a smaller allowance waits for the end of each account's term."),
     ] = None
     preview: Annotated[bool, Meta(description="Only return what would change.")] = False
+
+
+class WhatIfRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Which plan is tried, on which accounts, and for how long."""
+
+    plan: Annotated[PlanDocument, Meta(description="A changed plan, a new plan, or a stored version.")]
+    instead_of: Annotated[
+        str | None, Meta(description="The plan whose accounts are replayed. Default: the code of `plan`.")
+    ] = None
+    versions: Annotated[list[int] | None, Meta(description="Only the subscribers of these versions.")] = None
+    months: Annotated[int, Meta(description="Whole billing months before the current one, up to 12.")] = 3
+    limit: Annotated[
+        int, Meta(ge=0, le=limits.SHORT_PAGE, description="Accounts listed for each feature.")
+    ] = 100
 
 
 async def _plan_in(context: ApiContext, call: Call) -> Plan:
@@ -77,6 +92,21 @@ async def preview_plan(context: ApiContext, call: Call) -> Answer:
     """Check a new or changed plan."""
     found = await context.client.plans.preview(await _plan_in(context, call), timeout=limits.CALL_SECONDS)
     return Answer(200, await _document_of(context, found))
+
+
+async def what_if(context: ApiContext, call: Call) -> Answer:
+    """Replay a plan's accounts under another plan."""
+    asked: WhatIfRequest = call.document
+    plan = plan_of(asked.plan, await decimals_by_feature(context, asked.plan.features))
+    found = await context.client.plans.what_if(
+        plan,
+        instead_of=asked.instead_of,
+        versions=asked.versions,
+        months=asked.months,
+        timeout=limits.CALL_SECONDS,
+    )
+    decimals = await decimals_by_feature(context, [one.feature for one in found.features])
+    return Answer(200, what_if_document(found, decimals, asked.limit))
 
 
 async def list_plans(context: ApiContext, _: Call) -> Answer:
@@ -177,6 +207,16 @@ ROUTES = [
         MANAGING,
         body=MigrationRequest,
         description="Also needs the right `credit`, except for a preview.",
+    ),
+    Route(
+        "POST",
+        "/v1/what-if",
+        "Replay a plan's accounts under another plan, without storing anything",
+        what_if,
+        {200: WhatIfDocument},
+        Permit((Right.READ,)),
+        body=WhatIfRequest,
+        repeats=Repeats.HARMLESS,
     ),
     Route(
         "GET",

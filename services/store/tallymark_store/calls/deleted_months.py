@@ -11,6 +11,17 @@ from tallymark_protocol.periods.boundaries import PeriodSpec, month_of, resolve
 from tallymark_store.partition.partition import Partition
 
 
+def first_kept_ns(partition: Partition, place: int) -> int:
+    """Return the instant by which an account's deleted months of a feature have ended; 0 if none is deleted."""
+    horizons = partition.judged.rules.horizons
+    return max(_calendar_kept_ns(partition, place), horizons.start_ns) if horizons.month else 0
+
+
+def _calendar_kept_ns(partition: Partition, place: int) -> int:
+    judged = partition.judged
+    return month_of(judged.rules.horizons.start_ns + MARGIN_NS, judged.ledger.features[place].zone).start_ns
+
+
 def check_feature_months_kept(
     partition: Partition, account: int | None, place: int, spec: PeriodSpec, now_ns: int
 ) -> None:
@@ -19,11 +30,11 @@ def check_feature_months_kept(
     if not horizons.month:
         return
     zone = ledger.features[place].zone
-    kept_ns = month_of(horizons.start_ns + MARGIN_NS, zone).start_ns
+    kept_ns = _calendar_kept_ns(partition, place)
     if account is None:
         is_deleted = resolve(spec, now_ns, PeriodType.CALENDAR, 1, zone).start_ns < kept_ns
     else:
         months = ledger.billings.months_of(account).named(spec, now_ns, zone)
-        is_deleted = any(month.end_ns <= max(kept_ns, horizons.start_ns) for month in months)
+        is_deleted = any(month.end_ns <= first_kept_ns(partition, place) for month in months)
     if is_deleted:
         raise horizons.deleted_error(kept_ns)

@@ -35,6 +35,7 @@ from tallymark_protocol.messages import (
     SubscriptionsResult,
     SubscriptionUpdate,
     SubscriptionWithdraw,
+    WhatIfStep,
 )
 from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -43,6 +44,7 @@ from tallymark_store.calls.backdating import check_backdated
 from tallymark_store.calls.billing_days import subscription_billing, zone_of
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.what_if.calls import WhatIfCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
@@ -83,6 +85,7 @@ class SubscriptionCalls:
         self._reads = reads
         self._corrections = corrections
         self._latest = LatestCalls()
+        self._what_if = WhatIfCalls(recounts)
 
     async def answer(self, partition: Partition, asked: StoreSubscriptions) -> Message:
         """Answer a call. Raises as `EntitlementCalls.answer`."""
@@ -93,6 +96,11 @@ class SubscriptionCalls:
                 return self._page(partition, call)
             case MigrationStep() if asked.plan is not None:
                 return await self._migrate(partition, call, asked.plan)
+            case WhatIfStep() if asked.plan is not None:
+                await self._prepare(partition, asked.plan)
+                return await self._what_if.answer(
+                    partition, call, asked.plan, partial(self._now_ns, partition)
+                )
             case _ if isinstance(call, SubscriptionChange):
                 return await self._change(partition, call, asked.plan, asked.audit)
             case _:

@@ -14,11 +14,12 @@ from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.system.loops import share
-from tallymark_store.corrections.usage_rows import Measurement
+from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
 from tallymark_store.fold.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import TERMS
+from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
 from tallymark_store.ledger.usage_rows import UsageRow
@@ -45,7 +46,7 @@ class LedgerRecounts:
     """Recounts the accounts that are due, in the partitions that a store leads."""
 
     def __init__(self, tools: Tools) -> None:
-        self._tools = tools
+        self.tools = tools
         self._store = tools.store
         self._measuring: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
         self._shedding = asyncio.Lock()
@@ -173,7 +174,7 @@ class LedgerRecounts:
                 unmeasured |= found
                 ended = EndedMonths(partition.judged.ledger, partition.fold.month_records)
                 for (account, _), months in unread.items():
-                    await ended.load(self._tools.offload, months, account, account)
+                    await ended.load(self.tools.offload, months, account, account)
                 loaded.update(unread)
                 rest = [*unread, *rest]
                 await asyncio.sleep(_PAUSE_S if work >= _LONG_WORK else 0)
@@ -215,16 +216,14 @@ class LedgerRecounts:
             await self._in_turns(partition, [(account, place) for account in erased], gives_up=True)
             return await self._in_turns(partition, list(unmeasured))
         measurement, chains = (
-            Measurement(self._tools, partition, place, times),
+            Measurement(self.tools, partition, place, times),
             [(one, place) for one in times],
         )
         await self._wait_folded(partition, generation)
         try:
             measured = await measurement.run()
         except (InvalidRequestError, UnavailableError) as error:
-            if error.retriable or (
-                isinstance(error, DamagedError) and not are_raw_events_lost(self._store, error)
-            ):
+            if not self._means_lost_events(error):
                 raise
             if len(times) > 1:  # the raw events of some accounts may be there
                 for half in (chains[::2], chains[1::2]):
@@ -238,6 +237,27 @@ class LedgerRecounts:
             return others | await self._in_turns(partition, chains, gives_up=True)
         self._check_generation(partition, generation)
         return others | await self._in_turns(partition, chains, measured)
+
+    async def measure_draft(
+        self, partition: Partition, terms: AccountGrants, times: Period
+    ) -> list[UsageRow] | None:
+        """Return an account's usage in a range as rows of some other grants' intervals; None if its raw events are gone."""
+        generation = self._store.generation(partition.partition)
+        while partition.judged.taken_out:  # a step of a correction isn't folded yet
+            await self._wait_folded(partition, generation)
+        measurement = DraftMeasurement(self.tools, partition, terms, times)
+        await self._wait_folded(partition, generation)
+        try:
+            return (await measurement.run())[terms.account]
+        except (InvalidRequestError, UnavailableError) as error:
+            if not self._means_lost_events(error):
+                raise
+            return None
+
+    def _means_lost_events(self, error: TallymarkError) -> bool:
+        return not error.retriable and (
+            not isinstance(error, DamagedError) or are_raw_events_lost(self._store, error)
+        )
 
     async def _wait_folded(self, partition: Partition, generation: int) -> None:
         await self._store.wait_committed(partition, partition.log_end, generation)

@@ -101,6 +101,10 @@ class Measurement:
         await offload(self._add_heads)
         return self._rows
 
+    def _terms(self, account: int) -> AccountGrants:
+        """Return the grants whose intervals the rows have."""
+        return AccountGrants(self._partition.judged.ledger, account, self._place)
+
     async def _load_days(self) -> None:
         """Have a thread read the spilled day cells that `_add_days` may need."""
         slots = [slot for slot in (*self._slots, *self._posting_slots) if slot >= 0]
@@ -143,7 +147,7 @@ class Measurement:
         for window in self._windows(times):
             account, (start_ns, end_ns), runs = window.account, window.times, []
             if account is not None and self._are_cells_current(standing):
-                end_at = partial(_interval_end, AccountGrants(partition.judged.ledger, account, self._place))
+                end_at = partial(_interval_end, self._terms(account))
                 runs = whole_days(
                     partition.fold, account, slot, times[account], dimensions, amount_of, end_at
                 )
@@ -263,10 +267,22 @@ class Measurement:
                 await asyncio.sleep(0)
             if self._place not in self._partition.judged.ledger.versions.beginnings:
                 return  # the feature is deleted
-            terms = AccountGrants(self._partition.judged.ledger, account, self._place)
-            for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, terms)):
+            for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, self._terms(account))):
                 row = UsageRow(first_ns, last_ns + 1, last_ns, source, 0)
                 self._rows[account].append(row._replace(**{field: total}))
+
+
+class DraftMeasurement(Measurement):
+    """Measures all of an account's usage in a range, in the intervals of other grants than it has. No stored row counts."""
+
+    def __init__(self, tools: Tools, partition: Partition, terms: AccountGrants, times: Period) -> None:
+        super().__init__(tools, partition, terms.place, {terms.account: times})
+        self._draft_terms = terms
+        self._stored, self._measured_ns = self._stored[:0], {terms.account: 1}
+
+    def _terms(self, account: int) -> AccountGrants:
+        assert account == self._draft_terms.account, "only one account is measured"
+        return self._draft_terms
 
 
 def _interval_end(terms: AccountGrants, time_ns: int) -> int:

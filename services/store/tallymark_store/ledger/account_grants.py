@@ -200,7 +200,8 @@ class AccountGrants:
                         Counter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
                     )
         for kept in self._ledger.notes.of(self.account, self.place, KeptWindow):
-            counters = by_offset[kept.grant].counters
+            # The ledger of a draft may lack a plan grant.
+            counters = by_offset[kept.grant].counters if kept.grant in by_offset else []
             counters[:] = [one for one in counters if one.start_ns != kept.start_ns or one.used + one.beyond]
             if all(one.start_ns != kept.start_ns for one in counters):
                 counters.append(Counter(kept.start_ns, kept.end_ns))

@@ -118,11 +118,11 @@ class Replayer:
 
     def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
         self._ledger, self._account, self._place = ledger, account, place
-        self._first = next(ledger.tables.chain(account, place))
+        self._first = next(ledger.tables.chain(account, place), -1)
         self.terms = AccountGrants(ledger, account, place)
         plans = [source.plan for source in self.terms.sources if source.plan is not None]
         self._offers = Offers(ledger, account, place, plans)
-        self._stored = usage_rows(ledger.tables, self._first)
+        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
         self._gives_up = gives_up
         self._spans: dict[int, list[int]] = {
             OWN: [0, TIME_END_NS],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -98,6 +99,14 @@ class Subscriptions:
             if len(self._decoded) >= _DECODED_MAX:
                 self._decoded.clear()
             found = self._decoded[account] = _decode_timelines(encoded)
+        return found
+
+    def with_timelines(
+        self, account: int, timelines: Timelines, plans: dict[tuple[str, int], PlanVersion]
+    ) -> Subscriptions:
+        """Return a copy, only for reading one account, in which the account has other timelines."""
+        found = copy.copy(self)
+        found.plans, found._decoded = plans, {account: timelines}
         return found
 
     def has_plan(self, account: int, period: Period) -> bool:

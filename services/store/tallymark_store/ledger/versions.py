@@ -7,6 +7,7 @@ it (`openings`).
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
@@ -185,6 +186,12 @@ class Versions:
     def allowances(self, place: int) -> list[tuple[int, FeatureRecord]]:
         """Return the versions of a feature that have changed its default allowance, each with the instant from which on it held."""
         return self._records[place]
+
+    def with_default(self, place: int, since_ns: int, record: FeatureRecord) -> Versions:
+        """Return a copy in which a feature has had a record's default allowance from an instant on."""
+        found, earlier = copy.copy(self), [one for one in self._records[place] if one[0] < since_ns]
+        found._records = {**self._records, place: [*earlier, (since_ns, record)]}
+        return found
 
     def allowance_at(self, place: int, time_ns: int) -> FeatureRecord:
         """Return the one of `allowances` that held at an instant."""

@@ -17,12 +17,13 @@ from tallymark_protocol.messages import (
     Row,
     TotalChange,
     TotalsResult,
+    WhatIfRow,
 )
 from tallymark_protocol.values.account_names import NAMED_MIN
 from tallymark_store.partition.account_names import AccountNames
 from tallymark_store.partition.judged_state import JudgedState
 
-R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange)
+R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange, WhatIfRow)
 
 
 def named(names: AccountNames, records: Sequence[R]) -> list[R]:

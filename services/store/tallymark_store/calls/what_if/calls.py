@@ -1,0 +1,155 @@
+"""Answers a WhatIfStep at the partition's leader: chooses the accounts, and replays them in short turns."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import numpy as np
+
+from tallymark_protocol.definitions.plans import PlanRecord
+from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.messages import GapKind, WhatIfGap, WhatIfPage, WhatIfRow, WhatIfStep
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.calls.what_if.accounts import AccountComparison
+from tallymark_store.calls.what_if.drafts import Draft
+from tallymark_store.corrections.ledger_recounts import LedgerRecounts
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.ledger.account_grants import AccountGrants
+from tallymark_store.ledger.ended_months import MONTH_NS_MAX, EndedMonths
+from tallymark_store.partition.named_records import named
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.daily_costs import DailyCosts
+
+_STEP_S: Final = 0.5  # after which a step answers
+_TURN_S: Final = 0.002  # after which other requests get the loop
+_ACCOUNTS_A_STEP: Final = 2_000
+_ROWS_A_STEP: Final = 2_000
+_ACCOUNTS_A_LOAD: Final = 100  # whose files a thread reads at once
+
+
+class WhatIfCalls:
+    """Replays accounts for one caller at a time, so that many callers delay other requests no more than one does."""
+
+    def __init__(self, recounts: LedgerRecounts) -> None:
+        self._recounts = recounts
+        self._lock = asyncio.Lock()
+
+    async def answer(
+        self, partition: Partition, step: WhatIfStep, record: PlanRecord, now: Callable[[], int]
+    ) -> WhatIfPage:
+        """Replay the accounts from the step's cursor on, for a while. Raises TallymarkError."""
+        async with self._lock:
+            return await _Step(self._recounts, partition, step, record, now).run()
+
+
+class _Step:
+    def __init__(
+        self,
+        recounts: LedgerRecounts,
+        partition: Partition,
+        step: WhatIfStep,
+        record: PlanRecord,
+        now: Callable[[], int],
+    ) -> None:
+        self._recounts, self._store, self._offload = recounts, recounts.tools.store, recounts.tools.offload
+        self._partition, self._step, self._record, self._now = partition, step, record, now
+        self._generation = self._store.generation(partition.partition)
+        self._ledger = partition.judged.ledger
+        self._known: object = None  # the definitions for which the next two were made
+        self._draft: Draft
+        self._costs: dict[int, DailyCosts] = {}  # by place
+        self._rows: list[WhatIfRow] = []
+        self._gaps = Counter[tuple[GapKind, str, str]]()
+
+    async def run(self) -> WhatIfPage:
+        if not self._ledger.versions.beginnings:
+            return WhatIfPage([], [])
+        loop = asyncio.get_running_loop()
+        until_s, turn_s = loop.time() + _STEP_S, 0.0
+        self._follow_definitions()
+        accounts, cursor = self._accounts(), -1
+        for done, account in enumerate(accounts):
+            if done and (
+                done == _ACCOUNTS_A_STEP or len(self._rows) >= _ROWS_A_STEP or loop.time() > until_s
+            ):
+                cursor = account
+                break
+            if not done % _ACCOUNTS_A_LOAD:
+                await self._load(accounts[done : done + _ACCOUNTS_A_LOAD])
+            if loop.time() > turn_s:
+                await asyncio.sleep(0)
+                turn_s = loop.time() + _TURN_S
+            self._follow_definitions()
+            for place in self._places(account):
+                await self._compare(account, place)
+        gaps = [WhatIfGap(*key, count) for key, count in self._gaps.items()]
+        return WhatIfPage(named(self._partition.judged.names, self._rows), gaps, cursor)
+
+    def _follow_definitions(self) -> None:
+        """Go by the present features and metrics. Call it after each `await`."""
+        judged, number = self._partition.judged, self._partition.partition
+        if self._store.generation(number) != self._generation or judged.ledger is not self._ledger:
+            raise UnavailableError(
+                f"the leadership of partition {number} has changed", code=ErrorCode.NOT_LEADER
+            )
+        plans = len(self._ledger.subscriptions.plans)
+        known = self._ledger.versions, plans, judged.schemas.changes, self._partition.fold.schemas.count
+        if known != self._known:
+            self._known, self._draft, self._costs = known, Draft(self._ledger, self._step, self._record), {}
+
+    def _costs_of(self, place: int) -> DailyCosts:
+        if place not in self._costs:
+            partition = self._partition
+            self._costs[place] = DailyCosts(partition.fold, self._ledger, partition.judged.schemas, place)
+        return self._costs[place]
+
+    def _accounts(self) -> list[int]:
+        """Return the next accounts that the draft may concern, ascending."""
+        grants = self._ledger.tables.grants
+        with_rows = grants["account"][np.isin(grants["feature"], list(self._draft.defaults))]
+        accounts = np.concatenate([np.array(self._ledger.subscriptions.accounts, np.uint64), with_rows])
+        found: list[int] = sorted_distinct(accounts[accounts >= np.uint64(self._step.cursor)]).tolist()
+        return found[: _ACCOUNTS_A_STEP + 1]
+
+    def _places(self, account: int) -> list[int]:
+        """Return the features of which the draft may give an account another allowance."""
+        if self._partition.judged.erased.offset_of(account) >= 0:
+            return []
+        found = self._draft.subscription(account, self._now())
+        return sorted({*self._draft.defaults, *(self._draft.changed_places(found[1]) if found else ())})
+
+    async def _load(self, accounts: Sequence[int]) -> None:
+        """Have a thread read what some accounts have in files, and let the fold catch up."""
+        partition, now_ns = self._partition, self._now()
+        times = Period(max(now_ns - (self._step.months + 1) * MONTH_NS_MAX, 0), now_ns + 1)
+        ended = EndedMonths(self._ledger, partition.fold.month_records)
+        await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])
+        for costs in list(self._costs.values()):
+            if not (units := costs.wanted_units(accounts, times)).are_loaded():
+                await self._offload(units.load)
+        await self._store.wait_applied(partition)
+
+    async def _compare(self, account: int, place: int) -> None:
+        partition, ledger = self._partition, self._ledger
+        if ledger.is_stale(account, place):
+            await self._store.bookkeeper.wait_exact(partition, [(account, place)])
+            self._follow_definitions()
+        if place not in ledger.versions.beginnings:
+            return
+        comparison = AccountComparison(
+            partition, self._draft, account, place, months=self._step.months, now_ns=self._now()
+        )
+        rows = comparison.rows(self._costs_of(place))
+        if rows is None:
+            terms = AccountGrants(comparison.drafted(), account, place)
+            measured = await self._recounts.measure_draft(partition, terms, comparison.times)
+            self._follow_definitions()
+            if measured is None:
+                comparison.gaps = {("events", "")}
+            elif place in ledger.versions.beginnings:
+                rows = comparison.rows(self._costs_of(place), measured)
+        self._rows += rows or []
+        self._gaps.update((kind, ledger.features[place].feature.code, cap) for kind, cap in comparison.gaps)

@@ -1,0 +1,131 @@
+"""Counts an account's past usage against the caps of a draft, as far as days and dimensions tell it. Read-only.
+
+Each cap is counted by itself, as if nothing else had refused.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from itertools import groupby
+from typing import Final
+
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.caps import window_of_cap
+from tallymark_protocol.messages import CapExcess
+from tallymark_protocol.model import Cap
+from tallymark_protocol.periods.boundaries import Period, day_of
+from tallymark_store.calls.what_if.days import AccountDays, day_number
+from tallymark_store.calls.what_if.outcomes import Drawn
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.caps.sources import HeldCap, caps_of
+from tallymark_store.queries.daily_costs import DailyCosts
+
+_MONDAY: Final = 4  # 1970-01-05, counted from 1970-01-01
+
+
+def new_caps(ledger: Ledger, draft: Ledger, account: int, place: int, now_ns: int) -> list[HeldCap]:
+    """Return the limited caps that an account has in a draft's ledger, and lacks in the real one."""
+    own = ledger.account_caps.of(account, ledger.features[place].uid)
+    real, drafted = (
+        caps_of(one.features[place], one.subscriptions, one.billings, own, account, now_ns)[0]
+        for one in (ledger, draft)
+    )
+    had = [_limit_of(one.cap) for one in real]
+    return [
+        one
+        for one in drafted
+        if _limit_of(one.cap) not in had
+        and any(x is not None for x in (one.cap.amount, *one.cap.amounts.values()))
+    ]
+
+
+def _limit_of(cap: Cap) -> tuple[object, ...]:
+    return cap.amount, cap.amounts, window_of_cap(cap), cap.per, cap.where, cap.if_missing, cap.counts
+
+
+class CapReplay:
+    """Counts one account's usage of a feature in a range that starts with one of its months, or with its subscription."""
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        costs: DailyCosts,
+        account: int,
+        place: int,
+        times: Period,
+        intervals: Sequence[Drawn],
+    ) -> None:
+        self._ledger, self._costs, self._account, self._place = ledger, costs, account, place
+        self._times, self._intervals = times, intervals
+        self._months, self._zone = ledger.billings.months_of(account), ledger.features[place].zone
+
+    def excess(self, held: HeldCap) -> CapExcess | None:
+        """Return what a cap would have refused, which may be nothing. None: the cap is finer than the data that is kept."""
+        cap, kind = held.cap, window_of_cap(held.cap).kind
+        if kind not in {"day", "week", "month"} or held.month is not None:
+            return None
+        if kind == "month" and not cap.per and not cap.where:
+            return self._of_intervals(cap)
+        return self._of_days(cap, kind)
+
+    def _month_at(self, time_ns: int) -> Period:
+        return self._ledger.month_of(self._account, self._place, time_ns)
+
+    def _of_intervals(self, cap: Cap) -> CapExcess:
+        total, windows, first_day = 0, 0, 0
+        days = AccountDays(self._costs, self._account, self._times.end_ns)
+        counted = [one for one in enumerate(self._intervals) if one[1].first_ns >= self._times.start_ns]
+        for _, month in groupby(counted, lambda one: self._month_at(one[1].first_ns)):
+            excess = -(cap.amount or 0)
+            for position, interval in month:
+                excess += interval.over if cap.counts == "overage" else interval.cost
+                if excess > 0 and not first_day:
+                    first_day = days.day_of_last(self._intervals, position, excess)
+            total, windows = total + max(excess, 0), windows + (excess > 0)
+        return CapExcess(cap.code, int128.to_bytes(total), windows, first_day)
+
+    def _of_days(self, cap: Cap, kind: str) -> CapExcess | None:
+        keys = {*filter(None, [cap.per]), *cap.where}
+        key = min(keys, default=None)
+        if len(keys) > 1 or (key is not None and not self._costs.has_dimension(key)):
+            return None
+        by_value, is_exact = self._costs.of(self._account, self._times, key)
+        if not is_exact:
+            return None
+        counts, total, windows, first_days = Counter[tuple[str, int]](), 0, set[int](), []
+        for day_ns, value, cost in sorted(
+            (*one[:1], value, one[1]) for value, days in by_value.items() for one in days.items()
+        ):
+            if (found := self._window_of(kind, day_ns)) is None:
+                return None
+            window, day = found
+            amount = cap.amounts.get(value, cap.amount) if cap.per else cap.amount
+            if key is not None and not value and cap.if_missing == "refuse":
+                amount = 0
+            elif cap.where and value not in {"", *cap.where.values()}:
+                continue
+            count = (value if cap.per or amount == 0 else "", window)
+            counts[count] += cost
+            if amount is not None and cost > 0 and counts[count] > amount:
+                total += min(cost, counts[count] - amount)
+                windows.add(window)
+                first_days.append(day)
+        return CapExcess(cap.code, int128.to_bytes(total), len(windows), min(first_days, default=0))
+
+    def _window_of(self, kind: str, day_ns: int) -> tuple[int, int] | None:
+        """Return a number for the window that has a day of cells, and the day's date; None if the day lies in two windows."""
+        time_ns = max(day_ns, self._times.start_ns)
+        billing = self._months.billing_at(time_ns)
+        zone = self._zone if billing is None else billing.zone
+        ends = {
+            day.end_ns for day in map(partial(day_of, day_ns), self._costs.zones) if day.start_ns == day_ns
+        }
+        day = day_number(time_ns, zone)
+        if kind == "month":
+            month = self._month_at(time_ns)
+            return (month.start_ns, day) if max(ends) <= month.end_ns else None
+        if ends != {day_of(time_ns, zone).end_ns}:
+            return None
+        return (day if kind == "day" else (day - _MONDAY) // 7), day

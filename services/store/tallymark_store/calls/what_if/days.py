@@ -1,0 +1,54 @@
+"""Finds the day on which an account's usage has passed an amount. A usage row has only the sum of its interval, and cells have the days."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tallymark_protocol.periods.boundaries import DAY_NS, Period, date_of
+from tallymark_protocol.periods.zones import UTC, ZoneTable
+from tallymark_store.calls.what_if.outcomes import Drawn
+from tallymark_store.queries.daily_costs import Costs, DailyCosts
+
+
+def day_number(time_ns: int, zone: ZoneTable) -> int:
+    """Return the day of an instant, counted from 1970-01-01."""
+    return date_of(time_ns, zone) // DAY_NS
+
+
+class AccountDays:
+    """Reads one account's days of a feature, up to `end_ns`.
+
+    Attributes:
+        are_exact: whether cells have told the exact cost of all days that were read.
+    """
+
+    def __init__(self, costs: DailyCosts, account: int, end_ns: int) -> None:
+        self._costs, self._account, self._end_ns = costs, account, end_ns
+        self._zone = costs.zones[0] if costs.zones else UTC
+        self._read: dict[Period, Costs] = {}
+        self.are_exact = all(zone.name == self._zone.name for zone in costs.zones)
+
+    def day_of_last(self, intervals: Sequence[Drawn], position: int, amount: int) -> int:
+        """Return the `day_number` on which the last `amount` of an interval's usage began."""
+        first_ns, last_ns, cost, _, _ = intervals[position]
+        first_day, last_day = day_number(first_ns, self._zone), day_number(last_ns, self._zone)
+        if first_day == last_day:
+            return first_day
+        days = self._days(Period(first_ns, last_ns + 1))
+        before = cost - amount  # what the days have before that amount
+        if sum(one for _, one in days) != cost:
+            # The first or the last day has usage of another interval. The present ends both the days and the intervals.
+            days = self._days(Period(first_ns, self._end_ns))
+            later = sum(one.cost for one in intervals[position + 1 :])
+            before = sum(one for _, one in days) - later - amount
+        for day_ns, day_cost in days:
+            before -= day_cost
+            if before < 0:
+                return min(max(day_number(day_ns, self._zone), first_day), last_day)
+        return last_day
+
+    def _days(self, times: Period) -> list[tuple[int, int]]:
+        if times not in self._read:
+            self._read[times] = self._costs.of(self._account, times)
+        self.are_exact &= self._read[times].is_exact
+        return sorted(self._read[times].days.items())

@@ -1,0 +1,101 @@
+"""Makes the ledger that a partition would have if an account had got another plan at an instant. Read-only.
+
+A **draft** is the plan that is tried. It stands as one more version of the plan that it replaces, and the account is migrated to
+that version. The ledger that results is a shallow copy, which serves until the real ledger changes.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.plans import PlanRecord, default_plan_of
+from tallymark_protocol.messages import WhatIfStep
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.rules.facts import Fact, Migration, Start
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, phase_at
+from tallymark_store.ledger.subscription_changes import Schedule
+from tallymark_store.ledger.subscriptions import version_of
+
+_VERSION: Final = 2**62  # of a draft: no migration moves an account away from it
+
+
+class Draft:
+    """A plan that is tried on the accounts of another plan, or of an earlier version.
+
+    Attributes:
+        defaults: by place, the features whose default allowances change, as they would be.
+        has_caps: whether the draft may give an account a cap that it lacks.
+    """
+
+    def __init__(self, ledger: Ledger, step: WhatIfStep, record: PlanRecord) -> None:
+        self._ledger, self._code, self._versions = ledger, step.instead_of, step.versions
+        self._version = version_of(record)
+        self._plans = {**ledger.subscriptions.plans, (self._code, _VERSION): self._version}
+        self.defaults: dict[int, FeatureRecord] = {}
+        plan, features = record.plan, {place: ledger.features[place] for place in ledger.versions.beginnings}
+        # A plan that stops replacing a cap brings the feature's, or the default plan's, back.
+        allowances = [*plan.features.values(), *(one.default for one in features.values() if one.default)]
+        self.has_caps = any(one.caps for one in allowances) or any(
+            one.feature.caps for one in features.values()
+        )
+        replaces_default = any(one.plan and one.plan.code == self._code for one in features.values())
+        if step.versions is None and (plan.default or replaces_default):
+            is_default = plan.default or plan.code != self._code
+            for place, one in features.items():
+                changed = replace(one, plan=default_plan_of(plan, one.feature.code) if is_default else None)
+                if changed.default != one.default:
+                    self.defaults[place] = changed
+
+    def subscription(self, account: int, now_ns: int) -> tuple[str, Phase] | None:
+        """Return the group and the phase of an account's subscription that the draft replaces."""
+        for group, timeline in self._ledger.subscriptions.of(account).items():
+            for phase in (phase_at(timeline, now_ns) or NO_PLAN).subscriptions():
+                if phase.plan == self._code and (self._versions is None or phase.version in self._versions):
+                    return group, phase
+        return None
+
+    def changed_places(self, phase: Phase) -> list[int]:
+        """Return the features, other than on/off ones, of which the draft gives a subscriber another allowance."""
+        ledger, wanted = self._ledger, self._version.allowances
+        had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
+        changed = (uid for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid))
+        return [place for place in map(ledger.place_of, changed) if place in ledger.versions.beginnings]
+
+    def ledger_of(self, account: int, place: int, from_ns: int, now_ns: int) -> Ledger:
+        """Return the ledger in which an account has had the draft from an instant on. It serves for one feature."""
+        ledger = copy.copy(self._ledger)
+        if (record := self.defaults.get(place)) is not None:
+            ledger.versions = ledger.versions.with_default(place, from_ns, record)
+            ledger.features = [*ledger.features[:place], record, *ledger.features[place + 1 :]]
+        if (found := self.subscription(account, now_ns)) is not None:
+            schedule = _DraftSchedule(ledger, account, self._plans, now_ns)
+            timelines = dict(ledger.subscriptions.of(account))
+            for change in schedule.changes({found[0]: schedule.migration(found[0], self._code, from_ns)}):
+                timelines[change.group] = change.applied_to(timelines[change.group])
+            ledger.subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)
+        return ledger
+
+
+class _DraftSchedule(Schedule):
+    """An account's subscriptions, in which later calls have named the draft in place of a plan."""
+
+    _draft: Migration
+
+    def migration(self, group: str, code: str, from_ns: int) -> list[Fact]:
+        """Return the facts that give the account the draft from an instant on."""
+        self._draft = Migration(*self._head(group, from_ns, code), _VERSION)
+        return [self._draft]
+
+    def _facts(self, group: str) -> Sequence[Fact]:
+        draft = self._draft
+        return [
+            replace(fact, version=_VERSION)
+            if isinstance(fact, Start) and fact.plan == draft.plan and fact.announced_ns >= draft.announced_ns
+            else fact
+            for fact in super()._facts(group)
+        ]

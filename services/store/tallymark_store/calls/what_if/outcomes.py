@@ -1,0 +1,130 @@
+"""Replays an account's last months of a feature, and keeps what each interval has drawn. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.account_grants import DEFAULT, Source
+from tallymark_store.ledger.ended_months import EndedMonths
+from tallymark_store.ledger.replay import MonthSums, Replayer
+from tallymark_store.ledger.shedding import reaches
+from tallymark_store.ledger.starting_points import ORIGIN
+from tallymark_store.ledger.usage_rows import UsageRow
+from tallymark_store.ledger.versions import UNMEASURED
+
+
+class Drawn(NamedTuple):
+    """The usage of one interval."""
+
+    first_ns: int  # no event has drawn earlier
+    last_ns: int  # when the last event has drawn
+    cost: int
+    over: int
+    beyond_limit: int  # the part of `over` that a take would have refused
+
+
+class Outcome(NamedTuple):
+    """An account's usage of a feature from an instant on."""
+
+    intervals: list[Drawn]  # in the order of time
+    left: int | None  # at the end; None: unlimited
+    has_default: bool  # whether the default allowance was in force for some usage, or is at the end
+
+
+def outcome_of(
+    ended: EndedMonths,
+    account: int,
+    place: int,
+    times: Period,
+    measured: Sequence[UsageRow] | None,
+    *,
+    gives_up: bool,
+) -> Outcome | None:
+    """Return the outcome of an account's usage from the start of one of its months until now.
+
+    Args:
+        ended: has the ledger, which may be a draft's.
+        account: its number.
+        place: of the feature.
+        times: ends after the present.
+        measured: the usage of that time, in place of the stored rows.
+        gives_up: whether a row that spans the start of a window counts at its own start.
+
+    Returns:
+        None if a stored row spans the start of a window, so that the usage has to be measured.
+    """
+    replayer = _OutcomeReplayer(ended.ledger, account, place, times)
+    outcome = replayer.run(ended, measured)
+    return None if replayer.spans_change and not gives_up else outcome
+
+
+class _OutcomeReplayer(Replayer):
+    def __init__(self, ledger: Ledger, account: int, place: int, times: Period) -> None:
+        super().__init__(ledger, account, place, gives_up=True)
+        self._times = times
+        self._intervals: list[Drawn] = []
+        self._last_ns = 0  # of the interval that is being replayed
+        self.spans_change = self._has_default = False
+
+    def run(self, ended: EndedMonths, measured: Sequence[UsageRow] | None) -> Outcome:
+        terms, from_ns, end_ns = self.terms, self._times.start_ns, self._times.end_ns
+        is_shed = terms.shed.point != ORIGIN
+        rows = self._begin(next(reaches(ended, terms, Period(from_ns, TIME_END_NS))) if is_shed else None)
+        if measured is not None:
+            rows = [*(row for row in rows if row.start_ns < from_ns), *sorted(measured)]
+        self._replay(rows).draw_until(end_ns - 1)
+        in_force = terms.in_force(end_ns - 1)
+        has_default = self._has_default or any(one.offset == DEFAULT for one in in_force)
+        return Outcome(self._intervals, self._left(in_force, end_ns - 1), has_default)
+
+    def _left(self, in_force: list[Source], now_ns: int) -> int | None:
+        left = 0
+        for source in in_force:
+            counter = self.terms.counter(source, now_ns)
+            if (amount := source.amount_in(counter, now_ns)) == UNLIMITED:
+                return None
+            left += max(amount - counter.used, 0)
+        return min(left, limits.VALUE_MAX)
+
+    def _replay_interval(
+        self,
+        rows: Sequence[UsageRow],
+        interval: Period,
+        period: Period,
+        reserved: Sequence[tuple[Source, int]],
+    ) -> None:
+        self._last_ns = max(row.last_ns for row in rows)
+        if self._last_ns >= self._times.start_ns:
+            self.spans_change |= any(
+                row.source == UNMEASURED or (row.cost and row.last_ns >= interval.end_ns) for row in rows
+            )
+        super()._replay_interval(rows, interval, period, reserved)
+
+    def _use(
+        self,
+        sources: list[Source],
+        time_ns: int,
+        cost: int,
+        month: MonthSums,
+        reserved: Sequence[tuple[Source, int]] = (),
+    ) -> int:
+        over = super()._use(sources, time_ns, cost, month, reserved)
+        if time_ns >= self._times.start_ns and cost > 0:
+            beyond_limit = self._beyond_limit(sources, time_ns, over) if over else 0
+            self._intervals.append(Drawn(time_ns, self._last_ns, cost, over, beyond_limit))
+            self._has_default |= bool(sources) and sources[-1].offset == DEFAULT
+        return over
+
+    def _beyond_limit(self, sources: list[Source], time_ns: int, over: int) -> int:
+        """Return how much of an interval's overage has passed the `max_overage` of the grants in force."""
+        maxima = [source.at(time_ns).overage_max for source in sources]
+        if UNLIMITED in maxima:
+            return 0
+        beyond = sum(self.terms.counter(source, time_ns).beyond for source in sources)
+        return min(over, max(beyond - sum(maxima), 0)) if sum(maxima) else over
