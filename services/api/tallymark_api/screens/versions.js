@@ -2,10 +2,12 @@
 
 import { allPlans, allUnits, ask, pathOf, unitsOf, versionsOf } from "./api.js";
 import { allowancesEditor } from "./editors.js";
-import { address } from "./elements.js";
+import { address, h } from "./elements.js";
 import { listOf, many } from "./format.js";
-import { asking, changing, group, input, shownIf } from "./parts.js";
+import { choicesOf } from "./names.js";
+import { asking, changing, form, group, input, shownIf } from "./parts.js";
 import { TERMS, allowanceChanges, capLines, differences, termsOf } from "./terms.js";
+import { MONTHS, whatIf } from "./whatif.js";
 
 export const KINDS = [["base", "base plan"], ["add_on", "add-on"], ["pack", "credit pack"]];
 const WHEN = [["", "now, but a smaller allowance at the term's end"], ["now", "now"], ["month_end", "at the end of each account's month"],
@@ -28,8 +30,22 @@ const settingsOf = (plan) => plan && new Map([
 /** Returns a line for each difference between two versions of a plan; without `before`, for each setting. */
 export const planChanges = (before, after, unitOf) => [...allowanceChanges(before?.features, after.features, unitOf), ...differences(settingsOf(before), settingsOf(after))];
 
+/** Returns the form that replays a plan's accounts under other allowances, and changes nothing. */
+export function whatIfForm(features, plan) {
+  const [allowances, result] = [allowancesEditor(features, plan.features, "nothing"), h("div", { role: "status" })];
+  const made = form([], "Replay", async (values) => {
+    result.replaceChildren(whatIf({ plan: { ...plan, features: allowances.read(values) }, months: Number(values.months) }));
+    await result.firstChild.filled;
+    result.scrollIntoView({ block: "start" });
+  }, h("p", { class: "soft" }, "Edit the allowances to see who would have been over or refused. Nothing is changed."), allowances.fields,
+  input("months", "Replay", { options: MONTHS, value: "3" }));
+  made.addEventListener("input", () => result.replaceChildren());
+  return [made, result];
+}
+
 /** Returns the form that creates a plan, or changes the plan `known`. */
-export function planForm(features, known) {
+export async function planForm(features, known) {
+  const others = known ? [] : (await allPlans()).filter(({ kind }) => kind !== "pack");
   const allowances = allowancesEditor(features, known?.features ?? {}, "nothing");
   const ofKind = (kinds, ...fields) => shownIf((valueOf) => kinds.includes(valueOf("kind")), fields);
   return asking([], known ? "Change the plan" : "Create the plan", async (values) => {
@@ -47,6 +63,7 @@ export function planForm(features, known) {
     return {
       says: `${known ? `${code} gets version ${plan.version}. ${kept}` : `The plan ${code} is created. Its code, kind and group can't change later.`}${ofDefault}`,
       notes: planChanges(known, plan, unitsOf(features)),
+      detail: kind !== "pack" && (count > 0 || plan.default || known?.default || values.instead_of) && whatIf({ plan, instead_of: values.instead_of || null }),
       work: async () => {
         const stored = await (known ? changing("PUT", path, wanted) : changing("POST", "/v1/plans", wanted));
         known &&= stored; // the form stays open for the next change
@@ -65,7 +82,9 @@ export function planForm(features, known) {
     ofKind(["pack"], input("days", "Days until the credits expire", { type: "number", min: 1, value: known?.valid_days, placeholder: "never" })),
     input("prices", "Stripe prices, comma-separated", { value: known?.stripe_prices.join(", ") }),
     ofKind(["base"], input("default", "The default for accounts without a subscription", { type: "checkbox", checked: known?.default }))),
-  allowances.fields);
+  allowances.fields,
+  others.length > 0 && ofKind(["base", "add_on"],
+    input("instead_of", "In the preview, try it on the accounts of", { options: [["", "no plan"], ...choicesOf("plan", others.map(({ code }) => code))] })));
 }
 
 const withCaps = (allowance, unit) => [termsOf(allowance, unit), ...capLines(allowance ?? {}, unit)].join("; ");
@@ -87,6 +106,7 @@ export async function migrationForm(code) {
       says: `${many(found.accounts, "account")} will move to version ${found.version}. Usage, rollover, quantities and exceptions stay.`,
       notes: [...byVersion(found.at_once, "immediately"), ...byVersion(found.scheduled, "later, mostly at the term's end"),
         ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${withCaps(one.before, unitOf(one.feature))} → ${withCaps(one.after, unitOf(one.feature))}`)],
+      detail: whatIf({ plan: (await versionsOf(code)).find(({ version }) => version === found.version), versions: Object.keys({ ...found.at_once, ...found.scheduled }).map(Number) }),
       work: () => changing("POST", path, { ...request, version: found.version }),
       done: (result) => `Migrated ${many(totalOf(result.at_once), "account")}, and scheduled ${many(totalOf(result.scheduled), "account")}.`,
       isFinal: false,

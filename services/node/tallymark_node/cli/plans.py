@@ -341,24 +341,35 @@ async def migrate(
 ) -> None:
     """Move the subscribers of the plan CODE to another version, after a preview.
 
-    They keep their usage, rollover, quantity and overrides.
+    They keep their usage, rollover, quantity and overrides. The preview replays their last three months under that version.
     """
     import msgspec
 
     from tallymark_documents.plans import migration_document
     from tallymark_node import output
+    from tallymark_node.cli.what_if import Preview, preview_of
 
     async with connected(options) as client:
         measures = await feature_measures(client)
         found = await client.plans.migrate(code, version=version, preview=True, **scope)
+        replay = Preview([])
+        if found.accounts and (dry_run or not yes):
+            plan, versions = (
+                await client.plans.get(code, version=found.version),
+                {*found.at_once, *found.scheduled},
+            )
+            replay = await preview_of(client, plan, measures, versions=sorted(versions))
         if not options.as_json:
             _show_preview(found, measures)
+            for line in replay.lines:
+                output.line(output.printable(line))
         if is_run := bool(found.accounts) and not dry_run:
             if not yes:
                 confirm(f"Migrate {many(found.accounts, 'account')} to version {found.version} of {code}?")
             found = await client.plans.migrate(code, version=found.version, **scope)
     if options.as_json:
-        output.document(msgspec.to_builtins(migration_document(found, decimals_by_feature(measures))))
+        document = msgspec.to_builtins(migration_document(found, decimals_by_feature(measures)))
+        output.document(document | {"what_if": replay.document})
     elif is_run:
         later = (
             f"; the change is scheduled for {count:,} of them"

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient
     from tallymark_node.cli.definitions.changes import Change
     from tallymark_node.cli.definitions.file import DefinitionsFile
+    from tallymark_node.cli.what_if import Preview
 
 TEMPLATES: Final = ("api", "ai", "seats")
 _DEFAULT_FILE: Final = "tallymark.toml"
@@ -98,26 +99,40 @@ async def pull(options: Options, path: Path, force: bool) -> None:
     "--check", is_flag=True, help="Change nothing, and exit with status 1 if there are changes to make."
 )
 @click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@click.option(
+    "--instead-of",
+    "pairs",
+    multiple=True,
+    metavar="PLAN=OTHER",
+    help="In the preview, try PLAN on the accounts of the plan OTHER; repeatable.",
+)
 @client_command
-async def apply(options: Options, path: Path, check: bool, yes: bool) -> int:
+async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tuple[str, ...]) -> int:
     """Show what FILE (tallymark.toml by default) would change, ask, and make the changes. Short: `tallymark apply`.
 
     Unused metrics, features and plans that the file lacks are deleted. Anything with usage or subscribers stays, and so do senders
-    and webhooks.
+    and webhooks. The preview replays the last three months of a changed plan's accounts under that plan, except with --yes.
     """
     from tallymark_node import output
+    from tallymark_node.cli.definitions.replays import replays_of
     from tallymark_node.cli.definitions.server import find_changes, read_secrets
 
     if check and yes:
         raise click.UsageError("--check changes nothing, and excludes --yes")
+    if any("=" not in pair for pair in pairs):
+        raise click.UsageError("--instead-of takes two plans, such as growth=pro")
+    if pairs and yes:
+        raise click.UsageError("--instead-of is for the preview, and excludes --yes")
+    instead_of = dict(pair.split("=", 1) for pair in pairs)
     file = read_file(path)
     async with connected(options) as client:
         with file.located():
             changes = await find_changes(client, file.document)
             steps = [change for change in changes if change.action != "keep"]
             secrets = {} if check else read_secrets(steps, os.environ)
+        replays = {} if yes else await replays_of(client, changes, instead_of)
         if not options.as_json or (steps and not check and not yes):
-            for line in _lines(changes):
+            for line in _lines(changes, replays):
                 (tell if options.as_json else output.line)(line)
         if steps and not check:
             if not yes:
@@ -126,7 +141,8 @@ async def apply(options: Options, path: Path, check: bool, yes: bool) -> int:
     if options.as_json:
         fields = ("action", "section", "key", "differences", "notes")
         listed = [{field: getattr(change, field) for field in fields} for change in changes]
-        output.document({"changes": listed, "applied": bool(steps) and not check})
+        replayed = [one.document for one in replays.values() if one.document is not None]
+        output.document({"changes": listed, "applied": bool(steps) and not check, "what_if": replayed})
     elif steps and check:
         output.line(f"{many(len(steps), 'change')} to make: run `tallymark apply {path}`")
     else:
@@ -248,7 +264,7 @@ async def apply_at_start(client: AsyncClient, file: DefinitionsFile, report: Cal
         )
         steps = [change for change in changes if change.action != "keep"]
         secrets = read_secrets(steps, os.environ)
-    for line in _lines(changes):
+    for line in _lines(changes, {}):
         report(line)
     await _make_all(client, file, steps, secrets)
     report(_outcome(file, steps))
@@ -292,7 +308,7 @@ async def _make_all(
             raise failure(error, as_json=as_json, text=text, more=more) from error
 
 
-def _lines(changes: Sequence[Change]) -> Iterator[str]:
+def _lines(changes: Sequence[Change], replays: Mapping[str, Preview]) -> Iterator[str]:
     from tallymark_node.output import printable
 
     for change in changes:
@@ -300,6 +316,8 @@ def _lines(changes: Sequence[Change]) -> Iterator[str]:
         name += ", which the file lacks" * (change.action == "keep")
         yield printable(name + (f": {'; '.join(change.notes)}" if change.notes else ""))
         yield from (printable(f"    {difference}") for difference in change.differences)
+        if change.section == "plans" and change.key in replays:
+            yield from (printable(f"    {line}") for line in replays[change.key].lines)
 
 
 def _outcome(file: DefinitionsFile, steps: Sequence[Change]) -> str:
