@@ -12,8 +12,10 @@
     return channels(colour)[3] === 0 ? behind(element.parentElement) : colour;
   };
 
+  const dialog = document.querySelector("dialog[open]"); // it covers the page
+  dialog?.scrollTo(0, 0);
   const boxes = [];
-  const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  const texts = document.createTreeWalker(dialog ?? document.body, NodeFilter.SHOW_TEXT);
   while (texts.nextNode()) {
     const [text, element] = [texts.currentNode.data.trim().slice(0, 40), texts.currentNode.parentElement];
     if (!text || element.closest(".skip, select, noscript") || !element.checkVisibility({ visibilityProperty: true })) continue;
@@ -21,9 +23,10 @@
     if (high / low < 4.5) flaws.add(`"${text}" has a contrast of ${(high / low).toFixed(2)}`);
     const range = document.createRange();
     range.selectNodeContents(texts.currentNode);
-    if (range.getClientRects().length > 1 && /^[\d.,]+$/.test(text)) flaws.add(`the number "${text}" is broken`);
-    if (range.getClientRects().length > 1 && /^\w{1,13}$/.test(text)) flaws.add(`the word "${text}" is broken`);
-    const frame = element.closest(".scroll, section, header, main").getBoundingClientRect();
+    const isBroken = new Set([...range.getClientRects()].map((box) => box.top)).size > 1; // a styled first letter has a box of its own
+    if (isBroken && /^[\d.,]+$/.test(text)) flaws.add(`the number "${text}" is broken`);
+    if (isBroken && /^\w{1,13}$/.test(text)) flaws.add(`the word "${text}" is broken`);
+    const frame = element.closest(".scroll, section, dialog, header, main").getBoundingClientRect();
     for (const box of range.getClientRects()) {
       if (box.right > frame.right + 1 || box.left < frame.left - 1) flaws.add(`"${text}" is cut, or leaves its frame`);
       if (box.width > 1) boxes.push({ text, box });

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import subprocess
 from pathlib import Path
 from urllib.parse import quote
@@ -39,6 +40,7 @@ SCREENS = [
 ]
 OF_USAGE = ["metrics/tokens", f"accounts/{ACCOUNT}/tokens", f"events?account={ACCOUNT}"]
 OF_PLANS = ["plans/team", f"accounts/{sample.ACCOUNTS[1]}", f"bills/{sample.ACCOUNTS[1]}"]
+CLOSE = "document.querySelector('dialog')?.close()"
 UNFOLD = "document.querySelectorAll('details:not(.arrival), .arrival:first-child').forEach((one) => { one.open = true; })"
 
 
@@ -46,13 +48,26 @@ async def flaws_of(page):
     """Return the flaws of the page that is open, each with the width and the theme."""
     found = []
     await page.run(UNFOLD)
-    async with asyncio.timeout(60):
-        while await page.run("document.querySelector('.action > div:empty') !== null"):
-            await page.settled()
     for width, theme in LOOKS:
         await page.resize(width, theme=theme)
         found += [f"{width} px, {theme}: {flaw}" for flaw in await page.run(FLAWS)]
     return found
+
+
+async def opened(page):
+    """Wait until the dialog that is open has its content."""
+    while await page.run("document.querySelector('dialog [aria-busy]') !== null"):
+        await page.settled()
+
+
+async def each_dialog(page):
+    """Open the dialog of each kind of button in turn, and yield its title."""
+    openers = "[...document.querySelectorAll('[data-opens]')]"
+    for text in dict.fromkeys(await page.run(f"{openers}.map((one) => one.textContent)")):
+        await page.run(f"{openers}.find((one) => one.textContent === {json.dumps(text)}).click()")
+        await opened(page)
+        yield text
+        await page.run(CLOSE)
 
 
 async def check_looks(page, node, addresses):
@@ -63,6 +78,8 @@ async def check_looks(page, node, addresses):
         await page.settled()
         assert not await page.run("document.querySelector('main p.bad:not(:empty)')?.textContent"), address
         flaws += [f"{address:.40}, {flaw}" for flaw in await flaws_of(page)]
+        async for title in each_dialog(page):
+            flaws += [f"{address:.40}, {title}, {flaw}" for flaw in await flaws_of(page)]
     assert not flaws, "\n".join(flaws)
     assert page.errors == []
 

@@ -25,12 +25,12 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 
 from .browser import browser
-from .test_looks import ADMIN, flaws_of
+from .test_looks import ADMIN, CLOSE, flaws_of
 
 pytestmark = pytest.mark.ci
 
 SCRIPT = "<img src=x onerror=alert(1)>"
-OPEN = ":is(.action[open], .opened)"
+OPEN = "dialog"
 
 
 @pytest.fixture
@@ -54,12 +54,7 @@ async def world(tmp_path):
 
 async def submit(page, opener, button, values=None):
     """Open a form in place of any other, fill it in, and ask for its preview. True ticks a checkbox."""
-    await page.run(
-        "document.querySelectorAll('.opened h3 button, .action[open] > summary').forEach((one) => one.click())"
-    )
-    async with asyncio.timeout(60):
-        while await page.run("document.querySelector('.fields') !== null"):
-            await page.settled()
+    await page.run(CLOSE)
     await page.click(opener)
     await page.text_with("You will see what changes")
     for name, value in (values or {}).items():
@@ -81,7 +76,7 @@ async def confirm(page, button, done="It is done"):
 async def test_a_plan_is_made_changed_migrated_and_deleted(world):
     """Each preview shows what the server would refuse, and stores nothing."""
     client, page, base = world
-    assert "api\t100 each month" in await page.go(f"{base}#/plans")
+    assert "api\n100 each month" in await page.go(f"{base}#/plans")
     team = {
         "code": "team",
         "name": SCRIPT,
@@ -104,7 +99,7 @@ async def test_a_plan_is_made_changed_migrated_and_deleted(world):
     made = Plan("team", {"api": Allowance(500, per_seat=True, rollover=Rollover(900))}, SCRIPT, version=1)
     assert await client.plans.get("team") == made
     await client.subscribe(SCRIPT, "team", quantity=2)
-    assert SCRIPT in await page.click("team")
+    assert "team · version 1" in await page.click(SCRIPT)
     await submit(page, "Change this plan", "Change the plan")
     await page.text_with("the form has no changes")
     await submit(page, "Change this plan", "Change the plan", {"api amount": "800"})
@@ -112,6 +107,7 @@ async def test_a_plan_is_made_changed_migrated_and_deleted(world):
     assert "team gets version 2. 1 subscriber will keep the old version" in asked
     assert "900 → 800 per seat each month" in asked
     await page.text_with("1 on version 1")
+    await submit(page, "Change this plan", "Change the plan")
     await client.plans.update(msgspec.structs.replace(made, name="Team", version=0))
     await page.fill("api amount", "700", OPEN)
     await page.click("Change the plan")

@@ -28,7 +28,7 @@ from tallymark_runtime.disk import RealDisk
 
 from . import sample
 from .browser import SAVED, browser
-from .test_looks import ADMIN, flaws_of
+from .test_looks import ADMIN, CLOSE, flaws_of, opened
 
 pytestmark = pytest.mark.ci
 
@@ -224,8 +224,8 @@ async def test_finance_closes_a_month_corrects_a_day_and_sees_the_credit(world):
     await page.go(f"{base}#/accounts/acme/gb?period=2025-04-10")
     await page.click("Correct the events of 2025-04-10")
     await page.text_with("Name of the correction")
-    await page.fill("name", "came twice", ".action")
-    await page.run("document.querySelector('.action form').requestSubmit()")
+    await page.fill("name", "came twice", "dialog")
+    await page.run("document.querySelector('dialog form').requestSubmit()")
     await page.text_with("30 becomes 20, by an adjustment on the next bill")
     await page.click("Yes, correct")
     await page.text_with("The correction is in force")
@@ -272,25 +272,21 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
 
     titles = {
         "Create the metric": "New metric",
-        "Change the metric": "Change a metric",
+        "Change the metric": "Change the metric gb",
         "Add the threshold": "New threshold",
         "Create the feature": "New feature",
-        "Change the feature": "Change",
+        "Change the feature": "Change the feature storage",
         "Grant the amount": "New grant",
         "Create the sender": "New sender",
     }
 
     async def submit(text, **values):
         """Close all forms, open one anew, and fill it in."""
-        await page.run("document.querySelectorAll('.action').forEach((one) => { one.open = false; })")
-        await page.run("document.querySelector('.opened h3 button')?.click()")
-        async with asyncio.timeout(60):
-            while await page.run("document.querySelector('.action form') !== null"):
-                await page.settled()
-        await page.click(titles[text])
-        await page.text_with(text)
+        await page.run(CLOSE)
+        await page.run(f"""document.querySelector('[data-opens="{titles[text]}"]').click()""")
+        await opened(page)
         for name, value in values.items():
-            await page.fill(name, value, ":is(.action[open], .opened)")
+            await page.fill(name, value, "dialog")
         await page.click(text)
         return await page.text_with(f"Yes, {text.lower()}")
 

@@ -9,6 +9,7 @@ import { sparkline } from "./chart.js";
 import { nowMs } from "./clock.js";
 import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
+import { offer } from "./dialogs.js";
 import { amountCell, h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
 import { billingStart, change, day, dayInWords, difference, number, time } from "./format.js";
@@ -142,8 +143,9 @@ export async function accountMetric([name, code], settings) {
   const { span } = await shownSpan(settings, [metric], name);
   const screen = ["accounts", name, code];
   const billing = await ask("/v1/billing", { account: name }).catch(() => ({}));
-  const heading = h("h2", {}, `Events of ${span.name}`);
-  const events = h("section", { class: "wide" }, heading, eventList(name, code, span));
+  const list = h("div", {}, eventList(name, code, span));
+  const events = h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), list);
+  offer(events, correctionForm(metric, name, span, () => list.replaceChildren(...eventList(name, code, span))));
   return [`${name}, ${code}`,
     h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days in ${metric.time_zone}`,
       billing.day && [`. The account's billing months start on ${billingStart(billing.day, billing.time_of_day, billing.time_zone)}, so `, link(["bills", name], "its bills"), " may have different totals"])),
@@ -153,7 +155,6 @@ export async function accountMetric([name, code], settings) {
     !Object.keys(span.filters).length && explanation(metric, name, span),
     corrections(metric, name),
     adjustments(metric, name),
-    correctionForm(metric, name, span, () => events.replaceChildren(heading, ...eventList(name, code, span))),
     isSealing(metric) && statement(metric, name, span),
     events];
 }

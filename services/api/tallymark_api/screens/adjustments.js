@@ -1,10 +1,11 @@
 // A metric's corrections, and the adjustments of its closed bill lines.
 
 import { ask, metricPath } from "./api.js";
+import { opening } from "./dialogs.js";
 import { h, link, moment, table } from "./elements.js";
 import { day, many, number, time } from "./format.js";
 import { causeOf } from "./lines.js";
-import { asking, changing, folded, live, renewAll, sure } from "./parts.js";
+import { asking, changing, live, renewAll, sure } from "./parts.js";
 
 const STATES = { in_force: "in force", reverted: "reverted", incomplete: "incomplete: the request was interrupted" };
 
@@ -42,7 +43,7 @@ export function corrections(metric, account) {
 
 const WAYS = [["repeats", "Void duplicate events"], ["all", "Void all events"], ["factor", "Multiply their values by the factor"]];
 
-/** Returns the section that corrects an account's events of a range, after a preview. `onChange` is called once events have changed. */
+/** Returns the button that corrects an account's events of a range, after a preview. `onChange` is called once events have changed. */
 export function correctionForm(metric, account, span, onChange) {
   const fields = [["way", "What to do", { options: WAYS }], ["factor", "Factor", { placeholder: "1/1000", size: 8 }], ["name", "Name of the correction", { required: true }], ["reason", "Reason"]];
   const where = Object.fromEntries(Object.entries(span.filters).filter(([, value]) => value).map(([name, value]) => [name.slice("filter.".length), value]));
@@ -59,7 +60,7 @@ export function correctionForm(metric, account, span, onChange) {
       undo: () => changing("POST", metricPath(metric.code, `corrections/${encodeURIComponent(name)}/revert`)).then(onChange),
     };
   };
-  return h("section", { class: "wide line" }, h("div", {}, folded(`Correct the events of ${span.name}`, async () => asking(fields, "Correct", plan))));
+  return opening(`Correct the events of ${span.name}`, () => asking(fields, "Correct", plan));
 }
 
 /** Returns the section with the changes of a metric's closed lines, of one account or of all. */

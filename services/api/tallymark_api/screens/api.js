@@ -1,6 +1,7 @@
 // The client for the HTTP API. The key is stored only in this browser tab.
 
 import { followClock } from "./clock.js";
+import { learn } from "./names.js";
 
 const KEY = "tallymark-key";
 const ANSWER_MS = 60_000; // longer than the server lets a request wait for its turn and its answer
@@ -80,7 +81,7 @@ export const isInternal = (code) => code.startsWith(OWN);
 
 /** Returns the metrics that people have made, as they were when the screen was opened. */
 export function allMetrics() {
-  metrics ??= ask("/v1/metrics").then((found) => found.metrics.filter((metric) => !isInternal(metric.code))).catch((error) => {
+  metrics ??= ask("/v1/metrics").then((found) => learn("metric", found.metrics.filter((metric) => !isInternal(metric.code)))).catch((error) => {
     metrics = undefined;
     throw error;
   });
@@ -88,7 +89,7 @@ export function allMetrics() {
 }
 
 /** Returns the features. */
-export const allFeatures = async () => (await ask("/v1/features")).features;
+export const allFeatures = async () => learn("feature", (await ask("/v1/features")).features);
 
 /** Returns the name of each feature's unit, as a function of the feature's code. */
 export const unitsOf = (features) => (code) => features.find((one) => one.code === code)?.unit?.name;
@@ -97,7 +98,7 @@ export const unitsOf = (features) => (code) => features.find((one) => one.code =
 export const allUnits = async () => unitsOf(await allFeatures().catch(ifForbidden([])));
 
 /** Returns the current version of each plan. */
-export const allPlans = async () => (await ask("/v1/plans")).plans;
+export const allPlans = async () => learn("plan", (await ask("/v1/plans")).plans);
 
 /** Returns the path of a definition. */
 export const pathOf = (kind, code) => `/v1/${kind}/${encodeURIComponent(code)}`;

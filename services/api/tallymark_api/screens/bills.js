@@ -13,10 +13,10 @@ const LISTED = 200; // bills, at least
 
 const monthOf = (settings, otherwise) => (/^\d{4}-(0[1-9]|1[0-2])$/.test(settings.get("period") ?? "") ? settings.get("period") : otherwise);
 
-const monthLinks = (parts, period) => h("nav", { class: "row wide spans", "aria-label": "Month" },
-  link(parts, "←", { period: later(period, -1) }, { "aria-label": `Before ${nameOf(period)}` }),
+const monthLinks = (parts, period) => h("nav", { class: "row wide", "aria-label": "Month" },
+  link(parts, "←", { period: later(period, -1) }, { class: "step", "aria-label": `Before ${nameOf(period)}` }),
   h("strong", {}, nameOf(period)),
-  period <= thisMonth("UTC") && link(parts, "→", { period: later(period, 1) }, { "aria-label": `After ${nameOf(period)}` }));
+  period <= thisMonth("UTC") && link(parts, "→", { period: later(period, 1) }, { class: "step", "aria-label": `After ${nameOf(period)}` }));
 
 /** Returns the first bills of a month. */
 async function listed(period) {

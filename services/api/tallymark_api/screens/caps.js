@@ -1,10 +1,11 @@
 // The section with an account's caps and their usage, and the forms that change them, for support staff and for the customer.
 
 import { ask } from "./api.js";
+import { offer, opening } from "./dialogs.js";
 import { capEditor } from "./editors.js";
 import { amountCell, badge, h, meter, table } from "./elements.js";
 import { day, midnight, number } from "./format.js";
-import { AMOUNT, asking, changing, folded, form, group, input, live, opening, sure } from "./parts.js";
+import { AMOUNT, asking, changing, form, group, input, live, sure } from "./parts.js";
 import { capInWords, limitInWords } from "./terms.js";
 
 const VALUES = 10; // listed for each cap
@@ -79,7 +80,7 @@ async function budgetForm(account, feature) {
   const { limit, unit } = await ask("/v1/entitlements", { account, feature });
   if (limit !== "soft") return null;
   const said = h("p", { role: "status" });
-  return h("div", { class: "opened" }, h("h3", {}, `Budget for overage of ${feature}`),
+  return h("div", {}, h("h3", {}, `Budget for overage of ${feature}`),
     form([["budget", `The most to use each month beyond what is included${unit ? `, in ${unit}` : ""}`, AMOUNT]], "Set the budget", async ({ budget: amount }) => {
       said.replaceChildren();
       const known = (await capsOf(account, { feature })).find((one) => isCustomers(one) && one.cap.counts === "overage");
@@ -100,13 +101,13 @@ function withMeter(name, { amount, left }) {
 
 const mayChange = ({ maySet, isCustomer }, state) => maySet && (!isCustomer || isCustomers(state));
 
-function capTable(viewer, caps, place) {
+function capTable(viewer, caps) {
   const { account, isCustomer, timeOf, unitOf, zoneOf } = viewer;
   const rows = caps.map((one) => {
     const { feature, cap, source, expires_at: end } = one;
     const name = h("span", {}, cap.code, h("small", {}, `${feature}: ${capInWords(cap, unitOf(feature))}`));
     const remove = (temporary) => () => changing("POST", "/v1/caps/remove", { account, feature, code: cap.code, by_customer: isCustomers(one), temporary });
-    const actions = mayChange(viewer, one) && h("span", { class: "row" }, opening("Raise or lower", place, `Change the cap ${cap.code}`, () => amountForm(viewer, one)),
+    const actions = mayChange(viewer, one) && h("span", { class: "row" }, opening("Raise or lower", () => amountForm(viewer, one), `Change the cap ${cap.name || cap.code}`),
       ["account", "customer"].includes(source) && (end ? sure("End now", remove(true)) : sure("Remove", remove(false))));
     return [cap.per ? name : withMeter(name, one), h("span", {}, badge((isCustomer ? FOR_CUSTOMER : SOURCES)[source], "plain"), end && h("small", {}, `until ${timeOf(end, zoneOf(feature))}`)),
       ...(cap.per ? [null, null, null, `by ${cap.per}, below`] : usageCells(viewer, feature, one)), actions];
@@ -115,13 +116,13 @@ function capTable(viewer, caps, place) {
 }
 
 /** Returns the usage of a cap by the values of its dimension. Events without the dimension have the cap's own count. */
-function valueTable(viewer, state, place, wanted) {
+function valueTable(viewer, state, wanted) {
   const { feature, cap, values, value_count: count } = state;
   const rows = [...values, ...(!wanted && Number(state.used) + Number(state.held) > 0 ? [state] : [])].map((one) => [
     withMeter(one.value ?? h("em", {}, `without ${cap.per}`), one), amountCell(one.amount, viewer.unitOf(feature)) ?? "no limit", ...usageCells(viewer, feature, one),
-    one.value !== null && mayChange(viewer, state) && opening("Set its amount", place, `Change the cap ${cap.code} for ${one.value}`, () => amountForm(viewer, state, one))]);
+    one.value !== null && mayChange(viewer, state) && opening("Set its amount", () => amountForm(viewer, state, one), `Change the cap ${cap.name || cap.code} for ${one.value}`)]);
   const part = !wanted && count > values.length ? `: the ${values.length} of ${number(count)} with the most usage` : "";
-  return h("div", { class: "opened" }, h("h3", {}, `Cap ${cap.code}, for each ${cap.per}${part}`),
+  return h("div", {}, h("h3", {}, `Cap ${cap.code}, for each ${cap.per}${part}`),
     table([[cap.per, false], ["amount", "mixed"], ...USAGE, ["", false]], rows, "Nothing is used in the running window."));
 }
 
@@ -133,7 +134,6 @@ function valueTable(viewer, state, place, wanted) {
 export async function capSection(viewer, features) {
   const { account, isCustomer, maySet } = viewer;
   const budgets = isCustomer && maySet ? await Promise.all(features.map((code) => budgetForm(account, code).catch(() => null))) : []; // a feature's tile says what is wrong
-  const place = h("div", { class: "opened" });
   let wanted = "";
   const search = h("form", { class: "row tools", hidden: true, submit: (event) => {
     event.preventDefault();
@@ -145,10 +145,10 @@ export async function capSection(viewer, features) {
     const caps = (await capsOf(account, { value, limit: VALUES })).filter(({ feature }) => features.includes(feature));
     const byValue = caps.filter(({ cap }) => cap.per);
     [section.hidden, search.hidden] = [isCustomer && !maySet && !caps.length, !byValue.length];
-    return [capTable(viewer, caps, place), byValue.map((one) => valueTable(viewer, one, place, value))];
+    return [capTable(viewer, caps), byValue.map((one) => valueTable(viewer, one, value))];
   }, { class: "wide", hidden: isCustomer && !maySet });
   section.firstChild.after(h("div", { class: "budgets" }, budgets));
   section.append(search);
-  if (maySet) section.append(place, folded("New cap", async () => newForm(viewer, features)));
+  if (maySet) offer(section, opening("New cap", () => newForm(viewer, features)));
   return section;
 }

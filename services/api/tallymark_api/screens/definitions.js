@@ -1,9 +1,10 @@
 // The section that lists, creates and changes metrics, and what the forms of other definitions share with it.
 
 import { allMetrics, allUsage, ask, forget, may, pathOf } from "./api.js";
+import { offer, opening } from "./dialogs.js";
 import { link, table } from "./elements.js";
 import { listOf, many, number, wordsOf } from "./format.js";
-import { AMOUNT, asking, changing, folded, live } from "./parts.js";
+import { AMOUNT, asking, changing, live } from "./parts.js";
 import { UNITS, unitOf } from "./usage.js";
 
 const LARGEST = 10_000; // accounts that a preview looks at
@@ -58,11 +59,10 @@ const newThreshold = (codes) => asking([["code", "Metric", { options: codes }], 
   });
 
 /** Returns the form that changes a metric's description, and has its billing periods sealed. */
-const changedMetric = (codes) => asking([
-  ["code", "Metric", { options: codes }],
+const changedMetric = ({ code }) => asking([
   ["description", "Description", { placeholder: "unchanged" }],
   ["days", "Grace period in days, after which a billing period is sealed", { type: "number", min: 0, placeholder: "unchanged" }],
-], "Change the metric", async ({ code, description, days }) => {
+], "Change the metric", async ({ description, days }) => {
   if (!description && !days) throw new Error("fill in a description, or a number of days");
   const path = pathOf("metrics", code);
   const [known, usage] = await Promise.all([ask(path), allUsage(code)]);
@@ -76,10 +76,11 @@ const changedMetric = (codes) => asking([
   };
 });
 
-async function metricList() {
+async function metricList(mayChange) {
   const rows = (await allMetrics()).map((one) => [link(["metrics", one.code], one.code), [one.aggregation, one.time_unit].filter(Boolean).join(" in "), `${wordsOf(PERIODS, one.period)}, ${one.time_zone}`,
-    one.dimensions.map(({ key }) => key).join(", "), one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", ")]);
-  return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false]], rows, "No metrics yet. A metric says how events become a total.")];
+    one.dimensions.map(({ key }) => key).join(", "), one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", "),
+    mayChange && opening("Change", () => changedMetric(one), `Change the metric ${one.name || one.code}`)]);
+  return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false], ["", false]], rows, "No metrics yet. A metric says how events become a total.")];
 }
 
 /** Returns some definitions. Without any it raises an error that names the missing kind. */
@@ -93,10 +94,8 @@ export const codesOf = async (aggregations = Object.keys(UNITS)) => (await allMe
 
 /** Returns the section with the metrics, and the forms that the key may use. */
 export async function metricSection() {
-  const section = live("Metrics", metricList, { class: "wide" });
-  if (await may("manage")) {
-    section.append(folded("New metric", async () => newMetric()), folded("Change a metric", async () => changedMetric(some(await codesOf(), "a metric"))),
-      folded("New threshold", async () => newThreshold(some(await codesOf(), "a metric"))));
-  }
+  const mayChange = await may("manage");
+  const section = live("Metrics", () => metricList(mayChange), { class: "wide" });
+  if (mayChange) offer(section, opening("New threshold", async () => newThreshold(some(await codesOf(), "a metric"))), opening("New metric", newMetric));
   return section;
 }

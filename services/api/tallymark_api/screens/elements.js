@@ -27,6 +27,15 @@ export const amountCell = (amount, unit) => (unit && amount !== null ? h("data",
 
 const textOf = (value) => (value instanceof HTMLDataElement ? value.value : value instanceof Element ? value.textContent : String(value ?? ""));
 
+/** Returns a cell's text for a file, which has codes in place of names. */
+function savedTextOf(value) {
+  if (!(value instanceof Element) || value instanceof HTMLDataElement) return textOf(value);
+  return value.dataset.code ?? [...value.childNodes].map((child) => savedTextOf(child instanceof Element ? child : child.data)).join("");
+}
+
+/** Returns what stands in place of a list without entries. */
+export const empty = (...words) => h("p", { class: "empty" }, words);
+
 /** Returns what a cell is sorted by: a number, or a text. */
 function orderOf(value, isNumber) {
   const text = textOf(value);
@@ -37,8 +46,8 @@ function orderOf(value, isNumber) {
 
 /** Returns the head of a column. A click sorts the table: the largest number first, or the first text; the next click reverses that. */
 function head(name, place, isNumber, attributes, rows) {
+  if (!name) return h("td", attributes);
   const cell = h("th", { scope: "col", ...attributes });
-  if (!name) return cell;
   const sort = () => {
     const lines = [...cell.closest("table").querySelectorAll("tbody tr")];
     const usual = isNumber ? "descending" : "ascending";
@@ -64,12 +73,12 @@ function head(name, place, isNumber, attributes, rows) {
  * @param {string} file the name of a file with the same rows that people can save; without it there is none
  */
 export function table(columns, rows, nothing, file = "") {
-  if (!rows.length) return h("p", { class: "soft" }, nothing);
+  if (!rows.length) return empty(nothing);
   const kind = (place) => ({ class: [columns[place][1] && "number", columns[place][3] && "aside"].filter(Boolean).join(" ") || undefined });
   const places = columns.map(([, isNumber, isOut], place) => (isNumber === true && !isOut ? Math.max(...rows.map((row) => (row[place] instanceof Element ? 0 : decimals(row[place])))) : 0));
   const cell = (value, place) => {
     if (value instanceof Element && value.tagName === "TD") return value;
-    return h("td", { ...kind(place), title: columns[place][1] && isCut(value) && value, "data-name": columns[place][0], "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
+    return h("td", { ...kind(place), title: columns[place][1] && isCut(value) && value, "data-name": textOf(columns[place][0]), "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
   };
   const lines = new Map(rows.map((row, line) => [h("tr", { class: line < ROWS ? undefined : "more" }, row.map(cell)), row]));
   const grid = h("table", {},
@@ -88,7 +97,7 @@ export function table(columns, rows, nothing, file = "") {
 
 /** Returns a value as a field of a CSV file. A spreadsheet would run a text that begins like a formula: it gets an apostrophe. */
 export function field(value, isNumber) {
-  let text = textOf(value);
+  let text = savedTextOf(value);
   if (!isNumber && /^[=+\-@＝＋－＠\t\r]/.test(text)) text = `'${text}`;
   return /[",;\t\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }

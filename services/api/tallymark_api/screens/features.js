@@ -2,10 +2,11 @@
 
 import { allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "./api.js";
 import { deleteUnused, reaching } from "./definitions.js";
+import { offer, opening } from "./dialogs.js";
 import { PERCENTS, allowanceEditor, capsEditor, pairsEditor } from "./editors.js";
 import { h, link, table } from "./elements.js";
 import { inUnit, listOf, many, number, scaled } from "./format.js";
-import { asking, changing, folded, group, input, live, opening, shownIf } from "./parts.js";
+import { asking, changing, group, input, live, shownIf } from "./parts.js";
 import { capEntries, capLines, differences, termsOf } from "./terms.js";
 
 const GRANTS = "tallymark.grants."; // begins the code of the metric that has a feature's grants
@@ -135,7 +136,7 @@ const deleteNew = (code) => deleteUnused(pathOf("features", code), GRANTS + code
 
 /** Returns the section with the features, and the forms that the key may use. */
 export async function featureSection() {
-  const [mayChange, place] = [await may("manage"), h("div", { class: "opened" })];
+  const mayChange = await may("manage");
   const section = live("Features and rates", async () => {
     const [features, metrics, plans] = await Promise.all([allFeatures(), allMetrics(), allPlans().catch(ifForbidden([]))]);
     const rows = features.map((one) => {
@@ -143,10 +144,10 @@ export async function featureSection() {
       return [h("span", {}, one.code, h("small", {}, one.description)), one.draws.length ? h("div", {}, one.draws.map((draw) => rateLines(draw, one.unit))) : "none: access only",
         alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], plan.code)) : one.default ? termsOf(one.default, unit) : "nothing",
         one.caps ? h("div", {}, capLines(one, unit).map((line) => h("div", {}, line))) : "–",
-        mayChange && opening("Change", place, `Change ${one.code}`, () => featureForm(metrics, one))];
+        mayChange && opening("Change", () => featureForm(metrics, one), `Change the feature ${one.name || one.code}`)];
     });
     return table([["feature", false], ["rates", false], ["alerts", false], ["default allowance", false], ["caps", false], ["", false]], rows, "No features yet. A feature limits what accounts may use.");
   }, { class: "wide" });
-  if (mayChange) section.append(place, folded("New feature", async () => featureForm(await allMetrics())));
+  if (mayChange) offer(section, opening("New feature", async () => featureForm(await allMetrics())));
   return section;
 }

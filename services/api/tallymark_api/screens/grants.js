@@ -1,11 +1,12 @@
 // The section with an account's grants, and the forms that make, change and end them.
 
 import { ask, ifForbidden, may, unitsOf } from "./api.js";
+import { offer, opening } from "./dialogs.js";
 import { limitFields } from "./editors.js";
 import { amountCell, badge, h, table } from "./elements.js";
 import { day, inUnit, midnight, sum } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
-import { AMOUNT, asking, changing, folded, live, opening, sure } from "./parts.js";
+import { AMOUNT, asking, changing, live, sure } from "./parts.js";
 import { EVERY, amountOf, conditionsOf, differences, termsOf } from "./terms.js";
 
 const BADGES = { scheduled: "plain", ended: "plain" };
@@ -67,11 +68,11 @@ function changeForm(account, { feature, id, ...opened }, zone, unit) {
 
 /** Returns the section with an account's grants, and the forms that the key may use. */
 export async function grantSection(account, features, billing) {
-  const [mayChange, place] = [await may("credit", { account }), h("div", { class: "opened" })];
+  const mayChange = await may("credit", { account });
   const zoneOf = (feature) => billing.time_zone ?? features.find(({ code }) => code === feature).time_zone;
   const unitOf = unitsOf(features);
   const actions = (one) => mayChange && one.id !== null && one.state !== "ended" && h("span", { class: "row" },
-    opening("Change", place, `Change the grant ${one.id}`, () => changeForm(account, one, zoneOf(one.feature), unitOf(one.feature))), sure("End", () => end({ account, ...one })));
+    opening("Change", () => changeForm(account, one, zoneOf(one.feature), unitOf(one.feature)), `Change the grant ${one.id}`), sure("End", () => end({ account, ...one })));
   const section = live("Grants", async () => {
     const grants = (await grantsOf(account, features)).reverse().sort((one, other) => (one.state === "ended") - (other.state === "ended"));
     const rows = grants.map((one) => [h("span", {}, one.feature, h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
@@ -79,6 +80,6 @@ export async function grantSection(account, features, billing) {
       ...[one.used, one.left].map((amount) => amountCell(amount, unitOf(one.feature)) ?? "no limit"), actions(one)]);
     return table([["grant", false], ["amount", false], ["state", false], ["used", "mixed"], ["left", "mixed"], ["", false]], rows, "No grants. A grant gives credits or an allowance apart from a plan.");
   }, { class: "wide" });
-  if (mayChange) section.append(place, folded("New grant", async () => grantForm(account, features, zoneOf)));
+  if (mayChange) offer(section, opening("New grant", () => grantForm(account, features, zoneOf)));
   return section;
 }

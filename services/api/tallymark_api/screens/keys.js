@@ -1,9 +1,10 @@
 // The keys screen: lists, creates and revokes keys.
 
 import { ask } from "./api.js";
+import { offer, opening, primary } from "./dialogs.js";
 import { h, table } from "./elements.js";
 import { day } from "./format.js";
-import { asking, changing, folded, live, sure } from "./parts.js";
+import { asking, changing, live, sure } from "./parts.js";
 
 const RIGHTS = ["read", "ingest", "manage", "credit", "admin"];
 
@@ -33,7 +34,7 @@ const newKey = () => asking([["name", "Name", { required: true }], ["account", "
 
 /** All keys, and a form for a new one. */
 export async function keys() {
-  const section = live("Who may make which requests", list, { class: "wide" });
-  section.append(folded("New key", async () => newKey()));
-  return ["Keys", h("h1", {}, "Keys"), section];
+  const section = live("API keys", list, { class: "wide" });
+  offer(section, primary(opening("New key", newKey)));
+  return ["Keys", h("h1", {}, "Keys", h("small", {}, "Who may make which requests.")), section];
 }

@@ -1,7 +1,8 @@
 // The live event log: shows whether an event arrived, and why it was refused.
 
 import { allMetrics, ask, isInternal } from "./api.js";
-import { address, badge, h, link, moment, table } from "./elements.js";
+import { offer, opening } from "./dialogs.js";
+import { address, badge, empty, h, link, moment, table } from "./elements.js";
 import { day, number, time } from "./format.js";
 import { live } from "./parts.js";
 import { testEvent } from "./sending.js";
@@ -41,7 +42,7 @@ export const latestEvents = (title, choice) => live(title, async () => {
   const listed = events.filter(({ event }) => choice.metric || !isInternal(event.metric));
   const lines = [...listed.map((one) => [one.event.stored_at, eventLine(one, metrics)]), ...requests.map((one) => [one.at, requestLine(one)])];
   lines.sort(([one], [other]) => Date.parse(other) - Date.parse(one));
-  return [telemetryTable(telemetry), lines.length ? lines.map(([, line]) => line) : h("p", { class: "soft" }, "No matching events arrived recently. New events appear here automatically.")];
+  return [telemetryTable(telemetry), lines.length ? lines.map(([, line]) => line) : empty("No matching events arrived recently. New events appear here automatically.")];
 }, { class: "wide" }, LIVE_MS);
 
 /** The events of all accounts as they come, the refused ones among them. */
@@ -52,6 +53,8 @@ export async function log(_, settings) {
     event.preventDefault();
     location.hash = address(["log"], Object.fromEntries(new FormData(event.currentTarget)));
   };
+  const list = latestEvents("Live log", choice);
+  offer(list, opening("Send a test event", () => testEvent(metrics)));
   return ["Events",
     h("h1", {}, "Events", h("small", {}, "As they arrive, the newest first. Times are UTC. ", choice.account && link(["events"], "All stored events of this account", { account: choice.account, metric: choice.metric }))),
     h("form", { class: "row wide", submit: filter },
@@ -62,6 +65,5 @@ export async function log(_, settings) {
       h("label", {}, h("input", { type: "checkbox", name: "refused", value: "true", checked: choice.refused === "true" }), "Only events that weren't stored"),
       h("button", {}, "Show")),
     (choice.account || choice.metric) && h("p", { class: "soft" }, "Requests that the HTTP API refused, for example for a misspelt metric, are listed only ", link(["log"], "without the account and metric filters", { refused: "true" }), "."),
-    testEvent(metrics, "Send a test event", true),
-    latestEvents("", choice)];
+    list];
 }

@@ -1,6 +1,6 @@
 // The frame around all screens: the URL selects the screen, and the header links to the others.
 
-import { allMetrics, forget, isUnknown, key, namesLike } from "./api.js";
+import { allFeatures, allMetrics, allPlans, forget, isUnknown, key, namesLike } from "./api.js";
 import { address, h } from "./elements.js";
 import { showFreshness } from "./freshness.js";
 import { allLoaded, leave, renewAll } from "./parts.js";
@@ -75,9 +75,10 @@ function header(screen) {
     h("button", { type: "button", class: "skip", click: () => document.querySelector("main").focus() }, "Skip to the figures"),
     h("a", { class: "name", href: "#/overview" }, h("img", { src: "/screens/icon.svg", alt: "" }), "Tallymark"),
     find,
+    h("button", { type: "button", class: "menu", "aria-expanded": "false", click: ({ target }) => target.setAttribute("aria-expanded", target.ariaExpanded !== "true") }, "Menu"),
     h("nav", { "aria-label": "Screens" }, NAMES.map((group, number) => group.map(([name, text], place) =>
       h("a", { href: `#/${name}`, class: number > 0 && place === 0 && "apart", "aria-current": name === current && "page" }, text)))),
-    key.get() && h("button", { click: () => signOut() }, "Sign out"));
+    key.get() && h("button", { class: "leave", click: () => signOut() }, "Sign out"));
 }
 
 function signOut() {
@@ -87,7 +88,8 @@ function signOut() {
 
 function signIn(reason) {
   return h("main", { class: "sign-in" }, h("section", {},
-    h("h2", {}, "Sign in"),
+    h("img", { src: "/screens/icon.svg", alt: "" }),
+    h("h1", {}, "Sign in"),
     h("p", { class: key.get() ? "bad" : "soft" }, key.get() ? reason : "This cluster requires a key. You can create one with tallymark keys create."),
     h("form", { submit: (event) => {
       event.preventDefault();
@@ -107,12 +109,14 @@ async function show() {
   const main = h("main", { "aria-busy": "true", tabindex: "-1" }, found && h("h1", {}, heading, h("small", {}, "…")));
   leave();
   forget();
-  allMetrics().catch(() => {}); // the answer comes while the screen's module is loaded, which asks again after a failure
+  const names = Promise.allSettled([allMetrics(), allFeatures(), allPlans()]); // a screen that needs a definition asks again after a failure
   document.body.replaceChildren(header(parts[0]), main);
   if (number > 1) main.focus({ preventScroll: true }); // keyboard focus moves to the new screen
   try {
     if (!found) throw new Error("there is no such screen");
     const screen = (await import(`./${found[1]}.js`))[found[2]];
+    await names;
+    if (number !== shown) return;
     const [title, ...content] = await screen(parts.slice(1), settings);
     if (number !== shown) return;
     document.title = `${title} – Tallymark`;

@@ -49,7 +49,7 @@ function tile(metric, span) {
 /** Returns the screen of a server without usage. */
 const firstSteps = (metrics) => ["Overview",
   h("h1", {}, "Overview", h("small", {}, "No usage has arrived yet. Send an event, or ", link(["files"], "load a file"), ".")),
-  testEvent(metrics, "Send the first event"),
+  h("section", { class: "wide" }, h("h2", {}, "Send the first event"), testEvent(metrics)),
   latestEvents("Latest events", {}),
   clusterLine()];
 

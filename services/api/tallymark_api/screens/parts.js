@@ -1,6 +1,7 @@
 // Shared components: self-refreshing sections that load independently, buttons, and forms with confirmation.
 
 import { ask, forget } from "./api.js";
+import { openerOf } from "./dialogs.js";
 import { h, options } from "./elements.js";
 
 const AT_ONCE = 6;
@@ -74,13 +75,16 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
     }
     due = performance.now() + Math.max(everyMs, SHARE * (performance.now() - began));
     if (fresh.outerHTML === last) section.readAt = askedAt;
-    if (reading < shown || fresh.outerHTML === last || (last && body.contains(document.activeElement))) return;
+    const focused = body.contains(document.activeElement) ? document.activeElement : undefined;
+    const opens = focused?.dataset.opens; // a closed dialog leaves the focus on its button, which must not hold the figures back
+    if (reading < shown || fresh.outerHTML === last || (last && focused && !opens)) return;
     section.readAt = askedAt;
     shown = reading;
     last = fresh.outerHTML;
     keepOpen(body, fresh);
     body.className = "";
     body.replaceChildren(...fresh.childNodes);
+    if (opens) openerOf(opens)?.focus({ preventScroll: true });
   };
   /** Reads the figures for a new question: an error replaces the figures of the earlier question. */
   section.refill = async () => {
@@ -173,6 +177,7 @@ export function act(text, work, name = text) {
 export function sure(text, work) {
   const first = h("button", { type: "button", click: () => {
     const second = act(`Yes, ${text.toLowerCase()}`, work, text);
+    second.classList.add("danger");
     first.replaceWith(second);
     second.focus();
   } }, text);
@@ -215,6 +220,7 @@ export function form(fields, text, work, ...more) {
       said.replaceChildren();
     } catch (error) {
       said.replaceChildren(error.message);
+      said.scrollIntoView({ block: "nearest" });
     }
   } },
   fields.map((one) => input(...one)), more, h("button", {}, text), said);
@@ -235,31 +241,24 @@ export function asking(fields, text, plan, ...more) {
     const { says, notes = [], work, done = () => "It is done. ", undo, isFinal = !undo } = await plan(values);
     const yes = act(`Yes, ${text.toLowerCase()}`, async () => {
       const result = await work();
-      const back = undo && sure("Undo it", async () => {
+      const dialog = made.closest("dialog");
+      const finish = (words, back) => {
+        const close = dialog && h("button", { type: "button", class: "first", click: () => dialog.close() }, "Done");
+        place.replaceChildren(h("div", { class: "result" }, h("p", {}, words), h("div", { class: "row" }, close, back)));
+        place.querySelector("button")?.focus();
+      };
+      finish(done(result), undo && sure("Undo it", async () => {
         await undo(result);
-        place.replaceChildren("It is undone.");
-      });
-      place.replaceChildren(h("p", {}, done(result), back));
-      back?.focus();
+        finish("It is undone.");
+      }));
     }, text);
+    yes.classList.add("first");
     const listed = notes.filter(Boolean).map((one) => h("li", {}, one));
     place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, isFinal && " This can't be undone."), listed.length > 0 && h("ul", { class: "notes" }, listed), yes));
-    yes.focus();
+    yes.focus({ preventScroll: true });
+    place.scrollIntoView({ block: "nearest" });
   }, more, h("p", { class: "soft" }, "You will see what changes before you confirm."));
   made.addEventListener("input", () => place.querySelector(".question")?.remove()); // the question was about other values
   made.append(place);
   return made;
 }
-
-/** Returns a form that opens at a click, and is made then from the present definitions. `make` may raise why there is none. */
-export function folded(title, make) {
-  const place = h("div");
-  const toggle = async ({ target }) => place.replaceChildren(target.open ? await make().catch((error) => h("p", { class: "soft" }, error.message)) : "");
-  return h("details", { class: "action", toggle }, h("summary", {}, title), place);
-}
-
-/** Returns a button for a table's row that opens a form in `place`. The place is outside the table, whose rows are replaced when they change. */
-export const opening = (text, place, title, make) => h("button", { type: "button", click: () => {
-  place.replaceChildren(h("h3", {}, title, " ", h("button", { type: "button", click: () => place.replaceChildren() }, "Close")), make());
-  place.querySelector("input, select").focus();
-} }, text);

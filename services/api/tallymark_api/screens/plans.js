@@ -2,16 +2,17 @@
 
 import { allFeatures, allPlans, allUnits, ask, ifForbidden, may, pathOf, versionsOf } from "./api.js";
 import { metricSection, some } from "./definitions.js";
-import { badge, h, link, table } from "./elements.js";
+import { offer, opening, primary } from "./dialogs.js";
+import { badge, empty, h, link, table } from "./elements.js";
 import { featureSection } from "./features.js";
 import { day, dayInWords, many, number, wordsOf } from "./format.js";
-import { folded, live } from "./parts.js";
+import { titleOf } from "./names.js";
+import { live } from "./parts.js";
 import { stateOf } from "./subscriptions.js";
 import { TERMS, amountOf, capLines, conditionsOf, scheduleOf } from "./terms.js";
 import { KINDS, deletionForm, migrationForm, planChanges, planForm, subscriberCounts, totalOf } from "./versions.js";
 
 const LISTED = 200; // subscribers, at least
-const SIDE_BY_SIDE = 5; // plans in one table
 const TITLES = [["base", "Base plans"], ["add_on", "Add-ons"], ["pack", "Credit packs"]];
 
 const mayChangePlans = () => may("manage", { isOfPlans: true });
@@ -25,49 +26,48 @@ function subscribersOf(plan, counts) {
     isMixed && Object.entries(counts).reverse().map(([version, count]) => h("small", {}, `${number(count)} on version ${version}`))];
 }
 
-/** Returns a table with a column for each plan, and a row for each feature. */
+/** Returns a card for each plan. Cards that stand side by side have each feature in the same row. */
 function comparison(plans, countsOf, unitOf) {
   const features = [...new Set(plans.flatMap((one) => Object.keys(one.features)))].sort();
-  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? "–" : [amountOf(one, unitOf(code)), kind !== "pack" && h("small", {}, conditionsOf(one, unitOf(code))), ...capLines(one, unitOf(code)).map((line) => h("small", {}, line))]);
+  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? h("span", { class: "soft" }, "not included")
+    : [h("strong", {}, amountOf(one, unitOf(code), code)), kind !== "pack" && h("small", {}, conditionsOf(one, unitOf(code))), ...capLines(one, unitOf(code)).map((line) => h("small", {}, line))]);
   const isPack = plans[0].kind === "pack";
   const rows = [
-    ["code", (one) => [link(["plans", one.code], one.code), " ", one.default && badge("default"), h("small", {}, one.description)]],
-    ...features.map((code) => [code, allowance(code)]),
-    isPack && ["expires", (one) => (one.valid_days ? `after ${many(one.valid_days, "day")}` : "never")],
-    plans.some((one) => one.term === "year") && ["term", (one) => wordsOf(TERMS, one.term)],
-    plans.some((one) => one.group) && ["group", (one) => one.group || "–"],
+    ...features.map((code) => [titleOf("feature", code), allowance(code)]),
+    isPack && ["Expires", (one) => (one.valid_days ? `after ${many(one.valid_days, "day")}` : "never")],
+    plans.some((one) => one.term === "year") && ["Term", (one) => wordsOf(TERMS, one.term)],
+    plans.some((one) => one.group) && ["Group", (one) => one.group || "–"],
     plans.some((one) => one.stripe_prices.length) && ["Stripe prices", (one) => (one.stripe_prices.length ? one.stripe_prices.map((price) => h("div", { class: "id" }, price)) : "–")],
-    ["version", (one) => String(one.version)],
-    countsOf && !isPack && ["subscribers", (one) => subscribersOf(one, countsOf(one.code))],
+    countsOf && !isPack && ["Subscribers", (one) => subscribersOf(one, countsOf(one.code))],
   ].filter(Boolean);
-  const grid = h("table", {},
-    h("thead", {}, h("tr", {}, h("td"), plans.map((one) => h("th", { scope: "col" }, one.name || one.code)))),
-    h("tbody", {}, rows.map(([name, cellOf]) => h("tr", {}, h("td", { role: "rowheader" }, name), plans.map((one) => h("td", { "data-name": one.name || one.code }, cellOf(one)))))));
-  grid.style.setProperty("--columns", plans.length);
-  return h("div", { class: "scroll stacked compared" }, grid);
+  const cards = h("div", { class: "plans" }, plans.map((one) => h("article", {},
+    h("div", {}, h("h3", {}, link(["plans", one.code], one.name || one.code), " ", one.default && badge("default")),
+      h("small", {}, one.name && [h("span", { class: "id" }, one.code), " · "], `version ${one.version}`), h("small", {}, one.description)),
+    rows.map(([name, cellOf]) => h("dl", {}, h("dt", {}, name), h("dd", {}, cellOf(one)))))));
+  cards.style.setProperty("--rows", rows.length + 1);
+  return cards;
 }
 
 const amountsOf = (plan) => Object.values(plan.features).map(({ amount }) => amount);
 const unlimitedOf = (plan) => amountsOf(plan).filter((amount) => amount === null).length;
 const sizeOf = (plan) => amountsOf(plan).reduce((all, amount) => all + Number(amount), 0);
 
-/** Returns the tables of all plans by kind. The plans of a group stand together, the default and the smaller plans first. */
+/** Returns the cards of all plans by kind. The plans of a group stand together, the default and the smaller plans first. */
 async function comparisons() {
   const [found, countsOf, unitOf] = await Promise.all([allPlans(), knownCounts(), allUnits()]);
-  if (!found.length) return h("p", { class: "soft" }, "No plans yet. A plan says how much of each feature its subscribers may use.");
+  if (!found.length) return empty("No plans yet. A plan says how much of each feature its subscribers may use.");
   found.sort((one, other) => one.group.localeCompare(other.group) || other.default - one.default || unlimitedOf(one) - unlimitedOf(other) || sizeOf(one) - sizeOf(other));
   return TITLES.map(([kind, title]) => {
     const own = found.filter((one) => one.kind === kind);
-    const tables = Array.from({ length: Math.ceil(own.length / SIDE_BY_SIDE) }, (_, place) => comparison(own.slice(place * SIDE_BY_SIDE, (place + 1) * SIDE_BY_SIDE), countsOf, unitOf));
-    return own.length > 0 && [h("h3", {}, title), tables];
+    return own.length > 0 && [h("h3", { class: "kind" }, title), comparison(own, countsOf, unitOf)];
   });
 }
 
 /** Plans, features and metrics, with forms that say what a change would do. */
 export async function plans() {
-  const section = live("Plans", comparisons, { class: "wide" });
+  const section = live("All plans", comparisons, { class: "wide" });
   const [mayChange, ...others] = await Promise.all([mayChangePlans(), featureSection(), metricSection()]);
-  if (mayChange) section.append(folded("New plan", async () => planForm(some(await allFeatures(), "a feature"))));
+  if (mayChange) offer(section, primary(opening("New plan", async () => planForm(some(await allFeatures(), "a feature")))));
   return ["Plans", h("h1", {}, "Plans", h("small", {}, "What is counted, and what customers may use.")), section, ...others];
 }
 
@@ -98,8 +98,8 @@ export async function plan([code], settings) {
   const [{ kind }, mayChange, mayCredit] = await Promise.all([read(), mayChangePlans(), may("credit")]);
   const current = live("Current version", async () => comparison([await read()], ...await Promise.all([knownCounts(), allUnits()])), { class: "wide" });
   const versions = live("Versions", () => versionList(code), { class: "wide" });
-  if (mayChange) current.append(folded("Change this plan", async () => planForm(...await Promise.all([allFeatures(), read()]))), folded("Delete this plan", async () => deletionForm(code)));
-  if (mayChange && mayCredit && kind !== "pack") versions.append(folded("Migrate subscribers", () => migrationForm(code)));
-  return [`Plan ${code}`, h("h1", {}, code, h("small", {}, `Kind: ${wordsOf(KINDS, kind)}. `, link(["plans"], "All plans"))), current, versions,
+  if (mayChange) offer(current, opening("Delete this plan", () => deletionForm(code)), primary(opening("Change this plan", async () => planForm(...await Promise.all([allFeatures(), read()])))));
+  if (mayChange && mayCredit && kind !== "pack") offer(versions, opening("Migrate subscribers", () => migrationForm(code)));
+  return [`Plan ${titleOf("plan", code)}`, h("h1", {}, titleOf("plan", code), h("small", {}, `Kind: ${wordsOf(KINDS, kind)}. `, link(["plans"], "All plans"))), current, versions,
     kind !== "pack" && live("Subscribers", () => subscriberList(code, settings.get("cursor")), { class: "wide" })];
 }

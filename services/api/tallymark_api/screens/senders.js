@@ -1,10 +1,11 @@
 // The sender screens: usage that is reported to billing systems, and what hasn't been reported yet.
 
 import { ask } from "./api.js";
+import { codesOf, some } from "./definitions.js";
+import { offer, opening, primary } from "./dialogs.js";
 import { h, link, moment, table } from "./elements.js";
 import { many, number, time } from "./format.js";
-import { act, asking, changing, folded, live, sure } from "./parts.js";
-import { codesOf, some } from "./definitions.js";
+import { act, asking, changing, live, sure } from "./parts.js";
 
 /** The kinds of unreported usage, and what people can do about each. The first kind includes the next three. */
 const BACKLOGS = [
@@ -55,7 +56,7 @@ export async function senders() {
     ]), "No senders yet. A sender reports usage to Stripe or to another URL.")];
   };
   const section = live("Usage for billing systems", list, { class: "wide" });
-  section.append(folded("New sender", async () => newSender(some(await codesOf(["count", "sum", "time_sum"]), "a count, a sum or a time_sum"))));
+  offer(section, primary(opening("New sender", async () => newSender(some(await codesOf(["count", "sum", "time_sum"]), "a count, a sum or a time_sum")))));
   return ["Senders", h("h1", {}, "Senders"), section];
 }
 

@@ -34,8 +34,8 @@ function planOf(code) {
   };
 }
 
-/** Returns the section that says how to send an event. With `isFolded` it opens at a click. */
-export function testEvent(metrics, title, isFolded = false) {
+/** Returns the snippets and the form that send an event. */
+export function testEvent(metrics) {
   const codes = metrics.filter((one) => !one.source?.metric && one.unique_type !== "string").map(({ code }) => code);
   const text = h("code");
   let language = "curl";
@@ -47,6 +47,5 @@ export function testEvent(metrics, title, isFolded = false) {
     text.replaceChildren(LANGUAGES[name](requestsOf(send.elements.code?.value), Boolean(key.get())).join("\n"));
   }
   write(language);
-  const content = [h("div", { class: "row chips" }, choices), h("pre", {}, text), send];
-  return isFolded ? h("section", { class: "wide line" }, h("div", {}, h("details", { class: "action" }, h("summary", {}, title), content))) : h("section", { class: "wide" }, h("h2", {}, title), content);
+  return [h("div", { class: "row chips" }, choices), h("pre", {}, text), send];
 }

@@ -100,10 +100,10 @@ export function spanLinks(span, zone, parts, more = {}, fields = []) {
   const isPast = period && first(later(period, 1)) <= day(nowMs(), zone);
   return h("div", { class: "row wide spans" },
     h("nav", { class: "row", "aria-label": "Period" },
-      period && link(parts, "←", to({ period: later(period, -1) }), { "aria-label": `Before ${span.name}` }),
+      period && link(parts, "←", to({ period: later(period, -1) }), { class: "step", "aria-label": `Before ${span.name}` }),
       [...new Set(around)].map((one) => [link(parts, nameOf(one), to({ period: one })), h("span", { class: "soft", "aria-hidden": "true" }, "›")]),
       h("strong", {}, span.name),
-      isPast && link(parts, "→", to({ period: later(period, 1) }), { "aria-label": `After ${span.name}` }),
+      isPast && link(parts, "→", to({ period: later(period, 1) }), { class: "step", "aria-label": `After ${span.name}` }),
       Object.entries(span.filters).map(([name, value]) => link(parts, `${name.slice(7)}: ${value} ×`, { ...more, ...span.settings, [name]: "" }, { class: "chip", title: "Remove this filter" }))),
     h("form", { class: "row", submit: (event) => {
       event.preventDefault();

@@ -2,11 +2,13 @@
 
 import { allPlans, ask, ifForbidden, may, unitsOf, versionsOf } from "./api.js";
 import { some } from "./definitions.js";
+import { offer, opening, primary } from "./dialogs.js";
 import { allowancesEditor } from "./editors.js";
 import { badge, h, link, table } from "./elements.js";
 import { billingStart, day, dayInWords, many, midnight, wordsOf } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
-import { asking, changing, folded, group, input, live, opening, shownIf, sure } from "./parts.js";
+import { titleOf } from "./names.js";
+import { asking, changing, group, input, live, shownIf, sure } from "./parts.js";
 import { TERMS, allowanceChanges, amountOf, capLines, conditionsOf, planInWords, scheduleOf, termInWords, termsOf } from "./terms.js";
 
 const STRIPE = "stripe"; // the source of the subscriptions that follow Stripe
@@ -164,14 +166,14 @@ const included = ({ allowances, overrides }, unitOf) => h("div", {}, Object.entr
 
 /** Returns the section with an account's subscriptions and billing day, and the forms that the key may use. */
 export async function subscriptionSection(account, features) {
-  const [mayChange, place] = [await may("credit", { account, isOfPlans: true }), h("div", { class: "opened" })];
+  const mayChange = await may("credit", { account, isOfPlans: true });
   const section = live("Subscriptions", async () => {
     const [subscriptions, billing] = await Promise.all([subscriptionsOf(account, { withPaused: true }).catch(ifForbidden(null)), billingOf(account)]);
     const actions = (one) => mayChange && one.state !== "default" && h("span", { class: "row" },
       (one.next || one.state === "scheduled") && sure("Withdraw the change", () => withdraw(account, one)),
-      opening("Quantity", place, `Change the quantity of ${one.plan}`, () => seatsForm(account, one, billing)),
-      one.state !== "scheduled" && opening(pauseOf(one), place, `${pauseOf(one)} ${one.plan}`, () => pauseForm(account, one, billing)),
-      opening("Cancel", place, `Cancel ${one.plan}`, () => cancelForm(account, one, billing)));
+      opening("Quantity", () => seatsForm(account, one, billing), `Change the quantity of ${titleOf("plan", one.plan)}`),
+      one.state !== "scheduled" && opening(pauseOf(one), () => pauseForm(account, one, billing), `${pauseOf(one)} ${titleOf("plan", one.plan)}`),
+      opening("Cancel", () => cancelForm(account, one, billing), `Cancel ${titleOf("plan", one.plan)}`));
     const rows = (subscriptions ?? []).map((one) => [
       h("span", {}, link(["plans", one.plan], one.plan), [one.kind === "add_on" && "add-on", `version ${one.version}`, `quantity ${one.quantity}`, termInWords(one, timeIn(billing))].map((text) => text && h("small", {}, text))),
       h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, billing.time_zone ?? "UTC")}`)),
@@ -179,6 +181,6 @@ export async function subscriptionSection(account, features) {
     return [table([["plan", false], ["state", false], ["includes", false], ["scheduled", false], ["", false]], rows, subscriptions ? "No subscriptions." : "The key doesn't cover subscriptions."),
       h("p", { class: "row tools soft" }, billingInWords(billing))];
   }, { class: "wide" });
-  if (mayChange) section.append(place, folded("Subscribe, upgrade or downgrade", () => subscribeForm(account, features)), folded("Billing day", () => billingForm(account)));
+  if (mayChange) offer(section, opening("Billing day", () => billingForm(account)), primary(opening("Subscribe, upgrade or downgrade", () => subscribeForm(account, features))));
   return section;
 }

@@ -1,9 +1,10 @@
 // The webhook screens: the receivers of alerts, and their dead letters.
 
 import { ask } from "./api.js";
+import { offer, opening, primary } from "./dialogs.js";
 import { h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
-import { act, asking, changing, folded, live, sure } from "./parts.js";
+import { act, asking, changing, live, sure } from "./parts.js";
 
 const state = (hook) => (hook.paused ? `paused: ${hook.paused}` : hook.pending ? `${number(hook.pending)} to be retried` : "up to date");
 
@@ -11,7 +12,7 @@ async function list() {
   const { webhooks } = await ask("/v1/webhooks");
   return [table([["URL", false], ["for", false], ["state", false], ["dead letters", true]], webhooks.map((hook) => [
     link(["webhooks", hook.id], hook.url), [...hook.accounts, ...hook.metrics].join(", ") || "all alerts", state(hook), hook.dead,
-  ]), "No webhooks yet.")];
+  ]), "No webhooks yet. A webhook posts each alert to a URL of yours.")];
 }
 
 const pathOf = (id) => `/v1/webhooks/${encodeURIComponent(id)}`;
@@ -30,7 +31,7 @@ const newWebhook = () => asking([
 /** All webhooks, and a form for a new one. */
 export async function webhooks() {
   const section = live("Receivers of alerts", list, { class: "wide" });
-  section.append(folded("New webhook", async () => newWebhook()));
+  offer(section, primary(opening("New webhook", newWebhook)));
   return ["Webhooks", h("h1", {}, "Webhooks"), section];
 }
 
