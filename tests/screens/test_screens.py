@@ -129,7 +129,7 @@ async def test_a_month_is_compared_with_the_whole_month_before(node):
         await client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
         base = f"http://{node.api_address}/#"
         text = await page.go(f"{base}/accounts/acme?period=2026-11")
-        assert "November 2026\tOctober 2026\tdifference\t%" in text
+        assert "November 2026\tOctober 2026\tDifference\t%" in text
         assert "tokens\t1,234,568\t4\t1,234,564" in text
         assert "before: 4 (October 2026)" in await page.click("tokens")
         await page.click("model")

@@ -46,7 +46,7 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
     assert "\t$0.0025025\t$0.0025025\t$0.00" in await page.go(f"{base}#/bills/acme")
     (bill,) = [one async for one in client.bills("current", account="acme")]
     text = await page.go(f"{base}#/bills?period={bill.month}")
-    assert "cost of ai" in text
+    assert "Cost of ai" in text
     assert "\t$0.0025025\t" in text
     assert "$7.4974975\t$0.0025025\t$0.00" in await page.go(f"{base}#/customers?order=left:ai")
     await page.run(SAVED)
