@@ -230,15 +230,15 @@ export function form(fields, text, work, ...more) {
 
 /**
  * Returns a form that says what it will do, asks once, and can take it back.
- * @param {(values: object) => Promise<{says: string, notes: Array, work: Function, done: Function, undo: Function, isFinal: boolean}>} plan
- *   `notes` are listed under the question. `done` returns the words for the result of `work`. `isFinal` says that the change is for
+ * @param {(values: object) => Promise<{says: string, notes: Array, detail: Element, work: Function, done: Function, undo: Function, isFinal: boolean}>} plan
+ *   `notes` are listed under the question, and `detail` follows its button. `done` returns the words for the result of `work`. `isFinal` says that the change is for
  *   good, which is the default without `undo`.
  */
 export function asking(fields, text, plan, ...more) {
   const place = h("div", { role: "status" });
   const made = form(fields, text, async (values) => {
     place.replaceChildren();
-    const { says, notes = [], work, done = () => "It is done. ", undo, isFinal = !undo } = await plan(values);
+    const { says, notes = [], detail, work, done = () => "It is done. ", undo, isFinal = !undo } = await plan(values);
     const yes = act(`Yes, ${text.toLowerCase()}`, async () => {
       const result = await work();
       const dialog = made.closest("dialog");
@@ -254,9 +254,9 @@ export function asking(fields, text, plan, ...more) {
     }, text);
     yes.classList.add("first");
     const listed = notes.filter(Boolean).map((one) => h("li", {}, one));
-    place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, isFinal && " This can't be undone."), listed.length > 0 && h("ul", { class: "notes" }, listed), yes));
+    place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, isFinal && " This can't be undone."), listed.length > 0 && h("ul", { class: "notes" }, listed), yes, detail));
     yes.focus({ preventScroll: true });
-    place.scrollIntoView({ block: "nearest" });
+    place.scrollIntoView({ block: detail ? "start" : "nearest" });
   }, more, h("p", { class: "soft" }, "You will see what changes before you confirm."));
   made.addEventListener("input", () => place.querySelector(".question")?.remove()); // the question was about other values
   made.append(place);

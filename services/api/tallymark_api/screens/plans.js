@@ -10,7 +10,7 @@ import { titleOf } from "./names.js";
 import { live } from "./parts.js";
 import { stateOf } from "./subscriptions.js";
 import { TERMS, amountOf, capLines, conditionsOf, scheduleOf } from "./terms.js";
-import { KINDS, deletionForm, migrationForm, planChanges, planForm, subscriberCounts, totalOf } from "./versions.js";
+import { KINDS, deletionForm, migrationForm, planChanges, planForm, subscriberCounts, totalOf, whatIfForm } from "./versions.js";
 
 const LISTED = 200; // subscribers, at least
 const TITLES = [["base", "Base plans"], ["add_on", "Add-ons"], ["pack", "Credit packs"]];
@@ -95,10 +95,13 @@ async function subscriberList(code, first) {
 /** One plan: what it includes, its versions and its subscribers. */
 export async function plan([code], settings) {
   const read = () => ask(pathOf("plans", code));
-  const [{ kind }, mayChange, mayCredit] = await Promise.all([read(), mayChangePlans(), may("credit")]);
+  const [{ kind }, mayChange, mayCredit, mayReplay] = await Promise.all([read(), mayChangePlans(), may("credit"), may("read", { isOfPlans: true })]);
+  const filled = (formOf) => async () => formOf(...await Promise.all([allFeatures(), read()]));
   const current = live("Current version", async () => comparison([await read()], ...await Promise.all([knownCounts(), allUnits()])), { class: "wide" });
   const versions = live("Versions", () => versionList(code), { class: "wide" });
-  if (mayChange) offer(current, opening("Delete this plan", () => deletionForm(code)), primary(opening("Change this plan", async () => planForm(...await Promise.all([allFeatures(), read()])))));
+  offer(current, mayChange && opening("Delete this plan", () => deletionForm(code)),
+    mayReplay && kind !== "pack" && opening("What if…", filled(whatIfForm), "What if this plan were different?"),
+    mayChange && primary(opening("Change this plan", filled(planForm))));
   if (mayChange && mayCredit && kind !== "pack") offer(versions, opening("Migrate subscribers", () => migrationForm(code)));
   return [`Plan ${titleOf("plan", code)}`, h("h1", {}, titleOf("plan", code), h("small", {}, `Kind: ${wordsOf(KINDS, kind)}. `, link(["plans"], "All plans"))), current, versions,
     kind !== "pack" && live("Subscribers", () => subscriberList(code, settings.get("cursor")), { class: "wide" })];
