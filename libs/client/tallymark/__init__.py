@@ -31,7 +31,7 @@ from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffe
 from tallymark.answers.entitlements import Entitlement, Estimate, GrantState, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.feature_lines import FeatureLine, PlanLine
-from tallymark.answers.feature_usage import Billing, FeatureUsage, Refusal, Refusals
+from tallymark.answers.feature_usage import Billing, FeatureUsage, Refusal, RefusalDay, Refusals
 from tallymark.answers.receipt import Original, Receipt, Rejection
 from tallymark.answers.results import (
     OTHER,
@@ -240,6 +240,7 @@ __all__ = [
     "Reason",
     "Receipt",
     "Refusal",
+    "RefusalDay",
     "Refusals",
     "Refused",
     "RefusedEvent",

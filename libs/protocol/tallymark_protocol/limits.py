@@ -25,8 +25,9 @@ FEATURE_PRICES_MAX = 1_000  # rates by the value of a dimension, of all draws of
 PRICED_VALUE_BYTES_MAX = 256  # of a value that has a rate
 FEATURE_MARKS_MAX = 8  # of each kind, at which a feature raises alerts
 FEATURE_PERCENT_MAX = 100_000  # of a mark
-REFUSALS_MAX = 10  # of an account and a feature, that a leader remembers
-REFUSED_ACCOUNTS_MAX = 4_096  # of a partition, whose refusals a leader remembers; each feature counts
+REFUSALS_MAX = 10  # of an account and a feature, that a partition remembers
+REFUSAL_DAYS_MAX = 32  # counts of an account's refusals of a feature, each for one UTC day and cap
+REFUSED_ACCOUNTS_MAX = 4_096  # of a partition, whose refusals it remembers; each feature counts
 FEATURES_MAX = 1_000  # of a cluster
 PLANS_MAX = 200  # of a cluster
 # Earlier versions of all plans of a cluster. Beyond either limit, versions without subscribers are removed.

@@ -326,6 +326,21 @@ async def test_places_and_alert_offsets_hold(tmp_path: Path) -> None:
             assert (await client.void(name, "seconds", place=place)).is_new
 
 
+async def test_refusals_move_with_their_accounts(tmp_path: Path) -> None:
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(MetricSchema(code="calls"))
+        await site.client.features.create(Feature("api", [Draw("calls")], Allowance(0)))
+        for _ in range(2):  # once into a checkpoint, and once behind it
+            await site.node._store.checkpointer.take()
+            assert not any([await site.client.take(account, "calls") for account in ACCOUNTS])
+        before = [await site.client.refusals(account, "api") for account in ACCOUNTS]
+        assert {one.count for one in before} == {2}
+        await site.move(4)
+        assert [await site.client.refusals(account, "api") for account in ACCOUNTS] == before
+        partitions = site.node._store.store.partitions.values()
+        assert sum(len(partition.refusals.counts(0)) for partition in partitions) == len(ACCOUNTS)
+
+
 async def test_a_statement_and_its_adjustments_hold(tmp_path: Path) -> None:
     accounts = apart(8)
     async with Site(tmp_path) as site:

@@ -578,12 +578,12 @@ def take_side_by_side() -> list[Patch]:
     whole = judge.judge_takes
 
     def judge_takes(*payload: Any) -> Any:
-        *rest, verdicts, keys = payload
+        *rest, verdicts, keys, refused = payload
         rooms = []
         for event in range(len(verdicts)):
             alone = np.full(len(verdicts), REPEAT, np.uint8)
             alone[event] = verdicts[event]
-            rooms.append(whole(*rest, alone, keys)[event])
+            rooms.append(whole(*rest, alone, keys, refused)[event])
             verdicts[event] = alone[event]
         return rooms
 

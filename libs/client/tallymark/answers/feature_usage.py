@@ -48,6 +48,15 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True):
     is_reservation: bool  # False for a take
 
 
+class RefusalDay(msgspec.Struct, frozen=True, kw_only=True):
+    """The refusals of one UTC day that have the same cause."""
+
+    first_at: dt.datetime
+    last_at: dt.datetime
+    count: int
+    cap: str | None  # the code of the cap that refused them; None if the balance was too low
+
+
 class Refusals(msgspec.Struct, frozen=True, kw_only=True):
     """An account's refused takes and reservations for one feature."""
 
@@ -55,6 +64,7 @@ class Refusals(msgspec.Struct, frozen=True, kw_only=True):
     count: int  # the number of refusals from `since` onwards
     since: dt.datetime  # earlier refusals are unknown
     last: list[Refusal]  # the most recent refusals, newest first
+    days: list[RefusalDay] = []  # the most recent counts by day and cap, newest first
 
 
 def billing_of(result: BillingResult) -> Billing:
@@ -84,7 +94,15 @@ def refusals_of(result: RefusalsResult) -> Refusals:
         )
         for row in result.last
     ]
-    return Refusals(feature=result.feature, count=result.count, since=from_ns(result.since_ns), last=last)
+    days = [
+        RefusalDay(
+            first_at=from_ns(row.first_ns), last_at=from_ns(row.last_ns), count=row.count, cap=row.cap or None
+        )
+        for row in result.days
+    ]
+    return Refusals(
+        feature=result.feature, count=result.count, since=from_ns(result.since_ns), last=last, days=days
+    )
 
 
 def is_unknown_call(error: InvalidRequestError) -> bool:

@@ -104,6 +104,15 @@ class RefusalRow(Message, frozen=True):
     cap_left: int | None = None  # as `CapRefusal.left`
 
 
+class RefusalDayRow(Message, frozen=True):
+    """The refusals of one UTC day by one cap, or by none."""
+
+    first_ns: int
+    last_ns: int
+    count: int
+    cap: str
+
+
 class RefusalsResult(Message, frozen=True):
     """An account's refusals of a feature."""
 
@@ -111,6 +120,7 @@ class RefusalsResult(Message, frozen=True):
     count: int = 0
     since_ns: int = 0  # earlier refusals aren't known
     last: list[RefusalRow] = []  # the newest first
+    days: list[RefusalDayRow] = []  # by their last refusals, the newest first
 
 
 FeatureUsageCall = BillingGet | BillingSet | BillingMonths | FeatureMonths | FeatureMonthsList | RefusalList

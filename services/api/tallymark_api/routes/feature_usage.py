@@ -55,6 +55,15 @@ class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
     ]
 
 
+class RefusalDayDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The refusals of one UTC day that have the same cause."""
+
+    first_at: str
+    last_at: str
+    count: int
+    cap: Annotated[str | None, Meta(description="The cap that refused them. Null: the balance was too low.")]
+
+
 class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
     """An account's latest refusals for a feature, the newest first, and their total count."""
 
@@ -62,6 +71,7 @@ class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
     count: int
     since: Annotated[str, Meta(description="Refusals before this time aren't known.")]
     last: list[RefusalDocument]
+    days: Annotated[list[RefusalDayDocument], Meta(description="The latest counts, the newest first.")]
 
 
 async def list_months(context: ApiContext, call: Call) -> Answer:
@@ -105,8 +115,17 @@ async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocu
         )
         for one in found.last
     ]
+    days = [
+        RefusalDayDocument(
+            first_at=rfc3339(to_ns(one.first_at)),
+            last_at=rfc3339(to_ns(one.last_at)),
+            count=one.count,
+            cap=one.cap,
+        )
+        for one in found.days
+    ]
     return RefusalDocuments(
-        feature=found.feature, count=found.count, since=rfc3339(to_ns(found.since)), last=last
+        feature=found.feature, count=found.count, since=rfc3339(to_ns(found.since)), last=last, days=days
     )
 
 

@@ -69,12 +69,22 @@ def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
         }
         for one in refusals.last
     ]
+    days = [
+        {
+            "first_at": output.iso(to_ns(one.first_at)),
+            "last_at": output.iso(to_ns(one.last_at)),
+            "count": one.count,
+            "cap": one.cap,
+        }
+        for one in refusals.days
+    ]
     return {
         "refusals": {
             "feature": refusals.feature,
             "count": refusals.count,
             "since": output.iso(to_ns(refusals.since)),
             "last": last,
+            "days": days,
         }
     }
 
@@ -102,3 +112,14 @@ def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
     ]
     columns = ("refused at (UTC)", "call", "amount", "left of cap", "left", "overage")
     output.table(columns, rows, numbers={2, 3, 4, 5})
+    if refusals.count > len(refusals.last) and refusals.days:
+        days = [
+            (
+                f"{one.first_at:%Y-%m-%d}",
+                f"{one.first_at:%H:%M} to {one.last_at:%H:%M}",
+                f"the cap {one.cap}" if one.cap else "the allowance",
+                f"{one.count:,}",
+            )
+            for one in refusals.days
+        ]
+        output.table(("day (UTC)", "time", "refused by", "refusals"), days, numbers={3})

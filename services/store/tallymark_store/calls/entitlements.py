@@ -343,6 +343,7 @@ class EntitlementCalls:
             if not code:
                 return RefusalsResult()
         place = await self._place_of(partition, code)
+        await self._store.wait_applied(partition)
         return partition.refusals.of(call.account_id, place, code)
 
     async def _entitlements(

@@ -19,6 +19,7 @@ from tallymark_store.partition.dedup import WindowTimes
 from tallymark_store.partition.dedup.producer_windows import ENTRY_DTYPE as WINDOW_DTYPE
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.refusals import Refusals
 
 # Nearly all bytes of a state file: these parts are read to their place at once.
 _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.alerts"})
@@ -81,6 +82,12 @@ def restore(
         partition.judged.ledger = restored_ledger(state, salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no valid grants: {error}") from None
+    try:  # a checkpoint of an earlier release has no refusals
+        partition.judged.refusals = (
+            Refusals.decode(state["refusals"]) if "refusals" in state else Refusals(manifest.last_append_ns)
+        )
+    except (TypeError, msgspec.DecodeError) as error:
+        raise checkpoint.CheckpointError(f"the state file holds no valid refusals: {error}") from None
     partition.judged.ledger.use_rules(partition.fold.rules)
     partition.fold.billings.follow(partition.judged.ledger.billings, manifest.offset)
     _restore_ids(partition, disk, manifest, id_bytes)

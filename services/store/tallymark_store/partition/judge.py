@@ -61,6 +61,7 @@ from tallymark_store.partition.prepared import (
     as_columns,
     exceptions_of,
 )
+from tallymark_store.partition.refusals import Refusal
 from tallymark_store.partition.restrictions import Mask
 from tallymark_store.partition.takes import Room, answer_with_rooms, judge_grants, judge_takes, lone_room
 from tallymark_store.wal import PartitionIndex
@@ -243,9 +244,10 @@ def prepare(
         refuse_corrected(partition, payload, columns, slots, verdicts)
     originals, stored = NO_OFFSETS, 0
     rooms: list[Room] = []
+    refused: list[Refusal] = []
     if takes:
         originals, stored, rooms = _judge_takes(
-            partition, index, payload, columns, slots, append_ns, verdicts, without_memory, check
+            partition, index, payload, columns, slots, append_ns, verdicts, without_memory, check, refused
         )
     elif new:
 
@@ -312,6 +314,7 @@ def prepare(
         originals=originals,
         stored=stored,
         may_alert=metrics.thresholds > 0,
+        refused=refused,
     )
 
 
@@ -356,6 +359,8 @@ def remember(partition: Partition, prepared: Prepared) -> None:
         )
     if item.verdicts is not None:
         partition.judged.outcomes.note(item.base_offset, item.append_ns, item.verdicts, prepared.originals)
+        if prepared.refused:
+            partition.judged.refusals.add(item.base_offset, prepared.refused)
 
 
 def back_out(partition: Partition, base: int, columns: Ints) -> None:
@@ -481,6 +486,7 @@ def _judge_takes(
     verdicts: Bytes,
     without_memory: Mask | None,
     check: PageCheck | None,
+    refused: list[Refusal],
 ) -> tuple[Ints, int, list[Room]]:
     """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
 
@@ -495,7 +501,7 @@ def _judge_takes(
         np.copyto(verdicts, barred, where=verdicts == _ACCEPTED)
     if columns[C_ID_ENCODING] != PLAIN:
         rooms = judge_takes(
-            ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n, partition.refusals
+            ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n, refused
         )
         return NO_OFFSETS, n - int(np.count_nonzero(verdicts)), rooms
     ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
@@ -506,9 +512,7 @@ def _judge_takes(
         (lo, hi) if wants else (0, 0)
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)
     ]
-    rooms = judge_takes(
-        ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, partition.refusals
-    )
+    rooms = judge_takes(ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, refused)
     stored = of_accepted(ids, verdicts)
     original = np.maximum(original, _look_up(partition, stored, verdicts, base=base, floor=floor))
     return original[original >= 0], n - int(np.count_nonzero(verdicts)), rooms

@@ -36,6 +36,8 @@ from tallymark_store.partition.dedup import (
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints
 from tallymark_store.partition.record_runs import Run
+from tallymark_store.partition.refusals import Refusals
+from tallymark_store.partition.takes import logged_refusals
 from tallymark_store.wal import DamagedError, PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import BatchView
 
@@ -59,6 +61,7 @@ class JudgedState:
         dedup: the remembered event ids.
         windows: the remembered chunks.
         outcomes: of recent records.
+        refusals: of takes and reservations.
         times: tells where the window of remembered event ids begins.
         keeps_chunks: whether `windows` has every chunk that may still be retried, also after log time has run ahead.
         refunds: by the last step of a correction, which its leader writes into the next one.
@@ -76,6 +79,7 @@ class JudgedState:
         self.dedup = DedupIndex(salt=salt)
         self.windows = ProducerWindows(salt=salt)
         self.outcomes = Outcomes()
+        self.refusals = Refusals()
         self.times = WindowTimes(dedup_window_ns)
         self.keeps_chunks = True
         self.refunds: Charges = []
@@ -163,6 +167,7 @@ class JudgedState:
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
             self.ledger.erase(change.erased, offset, append_ns)
+            self.refusals.erase(offset, change.erased)
 
     def take_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
         """Take in a run of event batches of the log, which begins at `end`."""
@@ -175,7 +180,7 @@ class JudgedState:
                     verdicts = np.zeros(meta.count, dtype=np.uint8)
                 self._take_ids(run.data, columns, verdicts, originals, meta, index)
             if self.ledger.features:
-                self.take_usage(run.data, columns, run.verdicts(number), meta.base_offset, meta.append_ns)
+                self._take_logged_usage(run.data, columns, run.verdicts(number), meta)
         self.last_append_ns = max(self.last_append_ns, run.append_ns)
         self.end = run.end_offset
 
@@ -190,7 +195,16 @@ class JudgedState:
         if columns[C_ID_ENCODING] == PLAIN:
             self._take_ids(view.data, columns, verdicts, view.originals, meta, index)
         if self.ledger.features:
-            self.take_usage(view.data, columns, view.verdicts, meta.base_offset, meta.append_ns)
+            self._take_logged_usage(view.data, columns, view.verdicts, meta)
+
+    def _take_logged_usage(
+        self, data: Bytes, columns: Ints, verdicts: Bytes | None, meta: RecordMeta
+    ) -> None:
+        if verdicts is not None and (
+            refused := logged_refusals(self.ledger, data, columns, self.schemas, meta.append_ns, verdicts)
+        ):
+            self.refusals.add(meta.base_offset, refused)
+        self.take_usage(data, columns, verdicts, meta.base_offset, meta.append_ns)
 
     def take_usage(
         self, data: Bytes, columns: Ints, verdicts: Bytes | None, base_offset: int, append_ns: int
@@ -266,6 +280,7 @@ class JudgedState:
         self.keeps_chunks |= self._elapsed.total_ns > limits.PRODUCER_RETENTION_NS
         self.outcomes.advance(end_offset, append_ns)
         self.names.settle(end_offset)
+        self.refusals.settle(end_offset, append_ns)
         if self.taken_out:
             self.taken_out = {step: out for step, out in self.taken_out.items() if step >= end_offset}
         self.ledger.settle(end_offset, append_ns)
@@ -278,6 +293,7 @@ class JudgedState:
             self.windows.truncate(applied)
             self.outcomes.truncate(applied)
             self.names.take_back()
+            self.refusals.take_back()
             self.taken_out = {}
             self.ledger.take_back(applied)
             # Metrics that only uncommitted records have brought are gone with these.

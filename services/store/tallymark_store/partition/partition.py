@@ -75,7 +75,6 @@ class Partition:
         self.epoch_due = False  # there was no room for the epoch's first record; due before the next append
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
-        self.refusals = Refusals()
         # Whether a thread reads cells for the next records: those that come back from files, or all for an erasure.
         self.is_loading = False
         self.loaded_end = 0  # the cells of the next run were loaded, as far as its records end here
@@ -109,6 +108,11 @@ class Partition:
         return self.fold.applied
 
     @property
+    def refusals(self) -> Refusals:
+        """The refused takes and reservations below `applied`."""
+        return self.judged.refusals
+
+    @property
     def fold_behind(self) -> bool:
         """Whether a committed record waits to be folded, and may be now."""
         return not self.fold.state.held and self.fold.applied < self.high_watermark and not self.is_loading
@@ -140,7 +144,6 @@ class Partition:
         self.epoch = epoch
         self.epoch_due = False
         self.history_due = True
-        self.refusals = Refusals(now_ns)
         self._led_since_ns = now_ns
 
     def can_judge_by_clock(self, now_ns: int) -> bool:

@@ -19,6 +19,7 @@ from tallymark_store.fold.rules import Change
 from tallymark_store.ledger.records import LedgerChange
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.dedup import CHUNK_WORDS
+from tallymark_store.partition.refusals import Refusal
 
 Bytes = npt.NDArray[np.uint8]
 AnyBytes = Bytes | bytes
@@ -62,6 +63,7 @@ class Prepared(msgspec.Struct, frozen=True):
     originals: Ints = NO_OFFSETS  # of the record's duplicates and conflicts, in order
     stored: int = 0  # events that are accepted
     may_alert: bool = False  # one of the record's metrics has thresholds
+    refused: Sequence[Refusal] = ()  # the takes for which too little is left
 
 
 class JudgedChunks(NamedTuple):

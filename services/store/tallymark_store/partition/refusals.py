@@ -1,19 +1,45 @@
-"""Remembers the takes and reservations that a leader refused because too little was left, to explain why a customer was refused.
+"""Remembers the takes and reservations for which too little was left, to explain refusals. Pure.
 
-Refusals are kept only in the leader's memory, within a fixed size: the last few per account and feature, and their count, for the
-most recently refused accounts. An account that is refused repeatedly uses no more memory than any other.
+The log has each refused event, but not the reason. A leader knows the reason from judging the event. Any
+other reader of the log judges the event again (`takes.logged_refusals`), so all replicas have the same
+refusals, and checkpoints keep them. Refusals are in no digest: a replica that began with a checkpoint of an
+earlier release knows fewer of them, and `since_ns` says so.
+
+The size is fixed: for the most recently refused accounts, the last few refusals of each feature, and a count
+for each of the last UTC days and caps. An account that is refused repeatedly drives no other account out.
 """
 
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
-from tallymark_protocol import limits
-from tallymark_protocol.messages import RefusalRow, RefusalsResult
+import msgspec
 
-_ROW: Final = struct.Struct("<4q?q")  # the numbers of a `RefusalRow`
+from tallymark_protocol import limits
+from tallymark_protocol.messages.feature_usage import RefusalDayRow, RefusalRow, RefusalsResult
+from tallymark_protocol.periods.boundaries import DAY_NS
+
+_ROW: Final = struct.Struct("<4q?q")  # the numbers of a `RefusalRow`; a `cap_left` of None is -1
+_DAY: Final = struct.Struct("<3q")  # the numbers of a `RefusalDayRow`
+
+
+class Refusal(NamedTuple):
+    """A refused event."""
+
+    account: int
+    place: int  # of its feature
+    row: RefusalRow
+
+
+class RefusalCount(NamedTuple):
+    """How often an account was refused, and when last."""
+
+    count: int  # type: ignore[assignment]  # hides the method of tuples
+    last_ns: int
 
 
 class _Refused(NamedTuple):
@@ -21,49 +47,134 @@ class _Refused(NamedTuple):
 
     number: int
     since_ns: int
-    rows: bytes  # the newest first
-    caps: tuple[str, ...]  # by row
+    rows: bytes = b""  # the newest first
+    caps: tuple[str, ...] = ()  # by row
+    days: bytes = b""  # the row with the newest refusal first
+    day_caps: tuple[str, ...] = ()  # by day
+
+
+class _Record(NamedTuple):
+    """What a record that isn't folded yet changes."""
+
+    offset: int
+    refused: Sequence[Refusal]
+    erased: Collection[int]
 
 
 class Refusals:
-    """The refusals of one leadership, which began at `since_ns`."""
+    """The refusals of a partition, as of the folded offset.
+
+    Attributes:
+        since_ns: accounts that aren't here have had no refusal after this instant; 0 for an empty log.
+    """
 
     def __init__(self, since_ns: int = 0) -> None:
-        self._since_ns = since_ns  # accounts that aren't here have had no refusal after this instant
-        self._known: OrderedDict[tuple[int, int], _Refused] = (
-            OrderedDict()
-        )  # by account and feature; the longest unrefused first
+        self.since_ns = since_ns
+        # By account and feature; the longest unrefused first.
+        self._known: OrderedDict[tuple[int, int], _Refused] = OrderedDict()
+        self._pending: deque[_Record] = deque()  # by offset
 
-    def note(self, account: int, place: int, row: RefusalRow) -> None:
-        """Remember a refusal; `place` is that of its feature."""
-        number, since_ns, rows, caps = self._known.pop((account, place), (0, self._since_ns, b"", ()))
-        newest = _ROW.pack(
-            row.time_ns,
-            min(row.amount, limits.VALUE_MAX),
-            row.left,
-            row.over,
-            row.is_reservation,
-            -1 if row.cap_left is None else row.cap_left,
-        )
-        self._known[account, place] = _Refused(
-            number + 1,
-            since_ns,
-            (newest + rows)[: limits.REFUSALS_MAX * _ROW.size],
-            (row.cap, *caps)[: limits.REFUSALS_MAX],
-        )
+    # ------------------------------------------------------------ following the log
+
+    def add(self, offset: int, refused: Sequence[Refusal]) -> None:
+        """Take the refusals of the record at an offset. They count once the record is folded."""
+        self._pending.append(_Record(offset, refused, ()))
+
+    def erase(self, offset: int, accounts: Collection[int]) -> None:
+        """Take the record at an offset, which erases some accounts."""
+        self._pending.append(_Record(offset, (), frozenset(accounts)))
+
+    def settle(self, end_offset: int, append_ns: int) -> None:
+        """Count the records below an offset, which are folded. The last of them has `append_ns`."""
+        if not self.since_ns:
+            self.since_ns = append_ns
+        while self._pending and self._pending[0].offset < end_offset:
+            _, refused, erased = self._pending.popleft()
+            for account, place, row in refused:
+                self._note(account, place, row)
+            for key in [key for key in self._known if key[0] in erased] if erased else ():
+                del self._known[key]
+
+    def take_back(self) -> None:
+        """Forget the records that aren't folded."""
+        self._pending.clear()
+
+    def _note(self, account: int, place: int, row: RefusalRow) -> None:
+        known = self._known.pop((account, place), None) or _Refused(0, min(self.since_ns, row.time_ns))
+        self._known[account, place] = _with_row(known, row)
         if len(self._known) > limits.REFUSED_ACCOUNTS_MAX:
             _, dropped = self._known.popitem(last=False)
-            self._since_ns = max(self._since_ns, _ROW.unpack_from(dropped.rows)[0])
+            self.since_ns = max(self.since_ns, _ROW.unpack_from(dropped.rows)[0])
+
+    # ------------------------------------------------------------ reading
 
     def of(self, account: int, place: int, feature: str) -> RefusalsResult:
         """Return an account's refusals of a feature."""
-        number, since_ns, rows, caps = self._known.get((account, place), (0, self._since_ns, b"", ()))
-        return RefusalsResult(
-            feature,
-            number,
-            since_ns,
-            [
-                RefusalRow(*(*row, cap, None if left < 0 else left))
-                for (*row, left), cap in zip(_ROW.iter_unpack(rows), caps, strict=True)
-            ],
+        known = self._known.get((account, place)) or _Refused(0, self.since_ns)
+        last = [
+            RefusalRow(time_ns, amount, left, over, is_reservation, cap, None if cap_left < 0 else cap_left)
+            for (time_ns, amount, left, over, is_reservation, cap_left), cap in zip(
+                _ROW.iter_unpack(known.rows), known.caps, strict=True
+            )
+        ]
+        days = [
+            RefusalDayRow(first_ns, last_ns, count, cap)
+            for (first_ns, last_ns, count), cap in zip(
+                _DAY.iter_unpack(known.days), known.day_caps, strict=True
+            )
+        ]
+        return RefusalsResult(feature, known.number, known.since_ns, last, days)
+
+    def counts(self, place: int, since_ns: int = 0) -> dict[int, RefusalCount]:
+        """Return by account the refusals of a feature; with `since_ns`, those from its UTC day on."""
+        start_ns, found = since_ns - since_ns % DAY_NS, {}
+        for (account, own_place), known in self._known.items():
+            if own_place == place and (last_ns := _ROW.unpack_from(known.rows)[0]) >= start_ns:
+                recent = (
+                    count for first_ns, _, count in _DAY.iter_unpack(known.days) if first_ns >= start_ns
+                )
+                found[account] = RefusalCount(sum(recent) if since_ns else known.number, last_ns)
+        return found
+
+    # ------------------------------------------------------------ checkpoints
+
+    def encode(self, keeps: Callable[[int], bool] | None = None) -> bytes:
+        """Return the refusals of all accounts, or of some, for a checkpoint."""
+        items = [item for item in self._known.items() if keeps is None or keeps(item[0][0])]
+        return msgspec.msgpack.encode((self.since_ns, items))
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> Refusals:
+        """Return the refusals that `encode` has written. Raises msgspec.DecodeError for other bytes."""
+        since_ns, items = msgspec.msgpack.decode(
+            encoded, type=tuple[int, list[tuple[tuple[int, int], _Refused]]]
         )
+        found = cls(since_ns)
+        for key, one in items:  # most rows name the same few caps
+            found._known[key] = one._replace(
+                caps=(*map(sys.intern, one.caps),), day_caps=(*map(sys.intern, one.day_caps),)
+            )
+        return found
+
+
+def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
+    """Return an account's refusals with a newer one."""
+    time_ns, days, day_caps = row.time_ns, known.days, known.day_caps
+    first_ns, count = time_ns, 0
+    if row.cap in day_caps:
+        at = day_caps.index(row.cap)
+        began_ns, _, counted = _DAY.unpack_from(days, at * _DAY.size)
+        if began_ns // DAY_NS == time_ns // DAY_NS:
+            first_ns, count = began_ns, counted
+            days = days[: at * _DAY.size] + days[(at + 1) * _DAY.size :]
+            day_caps = day_caps[:at] + day_caps[at + 1 :]
+    amount, cap_left = min(row.amount, limits.VALUE_MAX), -1 if row.cap_left is None else row.cap_left
+    newest = _ROW.pack(time_ns, amount, row.left, row.over, row.is_reservation, cap_left)
+    return _Refused(
+        known.number + 1,
+        known.since_ns,
+        (newest + known.rows)[: limits.REFUSALS_MAX * _ROW.size],
+        (row.cap, *known.caps)[: limits.REFUSALS_MAX],
+        (_DAY.pack(first_ns, time_ns, count + 1) + days)[: limits.REFUSAL_DAYS_MAX * _DAY.size],
+        (row.cap, *day_caps)[: limits.REFUSAL_DAYS_MAX],
+    )

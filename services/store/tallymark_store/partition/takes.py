@@ -7,6 +7,7 @@ grants, as overage. A take also needs room in each of its account's caps.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -38,7 +39,7 @@ from tallymark_store.ledger.draw_tables import Drawing, event_cost
 from tallymark_store.ledger.grant_changes import has_moved
 from tallymark_store.ledger.windows import NOTHING
 from tallymark_store.partition.prepared import Bytes, Ints
-from tallymark_store.partition.refusals import Refusals
+from tallymark_store.partition.refusals import Refusal
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
 # By `Standing.reach`, the reaches of the events that compete with an event.
@@ -53,6 +54,7 @@ _RIVALS: Final = {
 Room = tuple[int, int, int, CapRefusal | None]
 _NO_ROOM: Final = (0, TIME_END_NS, 0, None)
 _REPEAT: Final = int(Reason.REPEAT)
+_LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 
 
 def answer_with_rooms(chunks: list[ChunkOutcome] | None, base_offset: int, rooms: list[Room]) -> Appended:
@@ -235,7 +237,7 @@ def judge_takes(
     append_ns: int,
     verdicts: Bytes,
     keys: list[tuple[int, int]],
-    refusals: Refusals,
+    refused: list[Refusal],
 ) -> list[Room]:
     """Refuse the accepted events of a payload for which too little is left, and return what each event leaves.
 
@@ -248,13 +250,39 @@ def judge_takes(
         append_ns: of its record.
         verdicts: of its events.
         keys: of the events' ids; (0, 0) for none. A repeat of an accepted one takes nothing: the judge finds it later.
-        refusals: gets the events for which too little is left.
+        refused: gets the events for which too little is left.
     """
     try:
-        return _judge_takes(ledger, data, columns, schemas, slots, append_ns, verdicts, keys, refusals)
+        return _judge_takes(ledger, data, columns, schemas, slots, append_ns, verdicts, keys, refused)
     finally:
         if ledger.caps is not None:
             ledger.caps.end_judging()
+
+
+def logged_refusals(
+    ledger: Ledger, data: Bytes, columns: Ints, schemas: SchemaTable, append_ns: int, verdicts: Bytes
+) -> list[Refusal]:
+    """Return the events of a logged record for which too little was left, with what its leader has found.
+
+    `ledger` is as before the record. Only the events of refused accounts are judged again.
+    """
+    if _LIMIT_REACHED not in verdicts.tobytes():
+        return []
+    is_refused = verdicts == _LIMIT_REACHED
+    accounts = taking_columns(data, columns)[0]
+    only = {accounts[event] for event in np.flatnonzero(is_refused).tolist()}
+    slots, again = (
+        schemas.metrics_of(data, columns).slots,
+        np.where(is_refused, np.uint8(_ACCEPTED), verdicts),
+    )
+    refused: list[Refusal] = []
+    try:  # the log's verdicts have settled the repeats of ids, so no keys are needed
+        keys = [(0, 0)] * len(verdicts)
+        _judge_takes(ledger, data, columns, schemas, slots, append_ns, again, keys, refused, only)
+    finally:
+        if ledger.caps is not None:
+            ledger.caps.end_judging()
+    return refused
 
 
 def _judge_takes(
@@ -266,7 +294,8 @@ def _judge_takes(
     append_ns: int,
     verdicts: Bytes,
     keys: list[tuple[int, int]],
-    refusals: Refusals,
+    refused: list[Refusal],
+    only: Container[int] | None = None,
 ) -> list[Room]:
     rooms: list[Room] = []
     # By account, feature and reach, what the rivals in this payload have used, and what they have reserved.
@@ -286,6 +315,8 @@ def _judge_takes(
     renewals: dict[tuple[int, int], int] = {}  # by account and feature
     events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, standings, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
+        if only is not None and account not in only:
+            continue
         drawing, place = drawings[metric], places[metric]
         if place < 0:
             if verdict == _ACCEPTED:
@@ -341,10 +372,11 @@ def _judge_takes(
                 if key != (0, 0):
                     known.add(key)
             else:
-                verdicts[event] = int(Reason.LIMIT_REACHED)
+                verdicts[event] = _LIMIT_REACHED
                 left, _, over, _ = _room_after(standing, used, reserved)
                 by_cap = ("", None) if cap is None else (cap.code, cap.left)
-                refusals.note(account, place, RefusalRow(append_ns, cost, left, over, until_ns >= 0, *by_cap))
+                row = RefusalRow(append_ns, cost, left, over, until_ns >= 0, *by_cap)
+                refused.append(Refusal(account, place, row))
         left, resets_ns, over, _ = _room_after(standing, used, reserved)
         is_held = until_ns >= 0 and not (is_new and (cap is not None or not has_room))
         rooms.append((left, until_ns if is_held else resets_ns, over, cap))

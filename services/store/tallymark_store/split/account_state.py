@@ -1,4 +1,4 @@
-"""Splits the per-account state of a checkpoint, other than totals: names, the ledger, corrections and erasures. Pure."""
+"""Splits the accounts' state but for totals: names, the ledger, refusals, corrections and erasures. Pure."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from tallymark_store.ledger.subscriptions import Subscriptions
 from tallymark_store.ledger.tables import Rows
 from tallymark_store.partition.account_names import AccountNames, Table
 from tallymark_store.partition.prepared import Ints
+from tallymark_store.partition.refusals import Refusals
 from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.split.totals import gathered_texts
 
@@ -66,6 +67,7 @@ class AccountState:
         return {
             **self._names_of(place),
             **self._ledger_of(place),
+            "refusals": Refusals.decode(self._parts["refusals"]).encode(partial(self._is_of, place)),
             "fold.corrections": corrections.encoded() or None,
             "fold.bills": bills.encoded() or None,
             "fold.erased": erased if len(erased) else None,

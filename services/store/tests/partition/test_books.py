@@ -27,7 +27,7 @@ from tallymark_protocol.definitions.features import (
 from tallymark_protocol.definitions.metrics import Part, make_record
 from tallymark_protocol.definitions.voids import copy_properties
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.messages import CorrectionTerms, EventChoice, RefusalRow
+from tallymark_protocol.messages import CorrectionTerms, EventChoice
 from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import ALL_TIME, day_of, from_ns, month_of
@@ -48,7 +48,6 @@ from tallymark_store.ledger.reviews import due_review
 from tallymark_store.ledger.tables import number_of
 from tallymark_store.partition import judge
 from tallymark_store.partition.posting_records import posting_record
-from tallymark_store.partition.refusals import Refusals
 from tallymark_store.wal import RecordKind
 
 from .. import plans_model as model
@@ -452,26 +451,6 @@ def test_a_million_billing_days_take_less_than_100_bytes_each():
     ).billings
     assert billings.memory_bytes <= 100 * len(rows)
     assert [one.day for one in billings.months_of(999_999).billings] == [999_999 % 31 + 1]
-
-
-# ---------------------------------------------------------------- refusals
-
-
-def test_refusals_take_fixed_memory():
-    """An account that hammers a limit drives no other out; `since` says what has been forgotten."""
-    refusals = Refusals(5)
-    refusals.note(1, 0, RefusalRow(10, 3, 2, 0, is_reservation=True))
-    for time_ns in range(11, 10_011):
-        refusals.note(2, 0, RefusalRow(time_ns, 2**80, 0, 0, is_reservation=False))
-    found = refusals.of(2, 0, "api")
-    assert (found.count, [row.time_ns for row in found.last]) == (10_000, list(range(10_010, 10_000, -1)))
-    assert refusals.of(1, 0, "api").last == [RefusalRow(10, 3, 2, 0, is_reservation=True)]
-    for account in range(3, limits.REFUSED_ACCOUNTS_MAX + 2):
-        refusals.note(account, 0, RefusalRow(20_000, 1, 0, 0, is_reservation=False))
-    assert [(one.count, one.since_ns) for one in (refusals.of(1, 0, "api"), refusals.of(2, 0, "api"))] == [
-        (0, 10),
-        (10_000, 5),
-    ]
 
 
 @pytest.mark.parametrize("days", [0, 3], ids=["remembered", "forgotten"])
