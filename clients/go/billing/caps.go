@@ -16,6 +16,7 @@ type Caps struct{ client *Client }
 // Cap is the most that may be taken of a feature in a window. It gives nothing, and changes no bill. Amounts are text in units.
 type Cap struct {
 	Code           string            `json:"code"`                     // a plan's or an account's cap replaces one with the same code
+	Name           string            `json:"name,omitempty"`           // for display; empty: the name of the cap that it replaces
 	Amount         string            `json:"amount"`                   // such as "50", or Unlimited
 	Every          string            `json:"every"`                    // such as "minute", "15 minutes", "hour", "day", "week" or "month"
 	FromFirstUse   bool              `json:"from_first_use,omitempty"` // the first use opens a window, rather than the clock

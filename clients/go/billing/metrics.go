@@ -63,6 +63,7 @@ type MetricSchema struct {
 	Description     string
 	TimeUnit        string // of AggTimeSum: second, minute, hour, day, calendar_day or calendar_month
 	EndsWithPeriod  bool   // amounts over time end with their billing period
+	Name            string // for display
 }
 
 type threshold struct {
@@ -83,6 +84,7 @@ type metric struct {
 	Description     string            `json:"description,omitempty"`
 	TimeUnit        string            `json:"time_unit,omitempty"`
 	EndsWithPeriod  bool              `json:"ends_with_period,omitempty"`
+	Name            string            `json:"name,omitempty"`
 }
 
 // Metrics creates, lists and deletes metrics.
@@ -93,7 +95,7 @@ func (m *Metrics) Create(ctx context.Context, schema MetricSchema) error {
 	document := metric{
 		Code: schema.Code, Aggregation: schema.AggType, Dimensions: schema.Filters, Period: schema.PeriodType,
 		BillingCycleDay: schema.BillingCycleDay, TimeZone: schema.TimeZone, Description: schema.Description,
-		TimeUnit: schema.TimeUnit, EndsWithPeriod: schema.EndsWithPeriod,
+		TimeUnit: schema.TimeUnit, EndsWithPeriod: schema.EndsWithPeriod, Name: schema.Name,
 	}
 	for _, one := range schema.Thresholds {
 		document.Thresholds = append(document.Thresholds, threshold{one.Code, strconv.FormatInt(one.Value, 10), one.Recurring})
@@ -116,7 +118,7 @@ func (m *Metrics) List(ctx context.Context) ([]MetricSchema, error) {
 		schema := MetricSchema{
 			Code: one.Code, AggType: one.Aggregation, Filters: one.Dimensions, PeriodType: one.Period,
 			BillingCycleDay: one.BillingCycleDay, TimeZone: one.TimeZone, Description: one.Description,
-			TimeUnit: one.TimeUnit, EndsWithPeriod: one.EndsWithPeriod,
+			TimeUnit: one.TimeUnit, EndsWithPeriod: one.EndsWithPeriod, Name: one.Name,
 		}
 		places := 0
 		if one.Decimals != nil && one.Aggregation != AggCount {

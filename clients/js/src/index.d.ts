@@ -213,6 +213,8 @@ export interface Taken {
 export interface Cap<A = Amount> {
   /** Names the cap in refusals. A plan's or an account's cap replaces one with the same code. */
   code: string;
+  /** For display. Without one, a cap has the name of the cap that it replaces. */
+  name?: string | undefined;
   /** Null is unlimited. */
   amount: A | null;
   /** Such as "minute", "15 minutes", "hour", "day", "week" or "month". */
@@ -296,6 +298,29 @@ export interface Entitlement {
   rolledOver: Exact;
   /** What the amounts are shown in, such as "USD". */
   unit: string | null;
+  /** `used` plus `overage`: what a bill calls used. */
+  totalUsed: Exact;
+  /** What the active grants give in their current windows; null if unlimited. */
+  amount: Exact | null;
+  /** The feature's name for display. */
+  name: string;
+  /** True if no metric draws on the feature, as on single sign-on or seats. */
+  isSwitch: boolean;
+  /** Null while there is too little recent usage to go by. */
+  estimate: Estimate | null;
+}
+
+/** What happens if an account goes on at its recent pace. */
+export interface Estimate {
+  /** The average usage on the last complete days. */
+  perDay: Exact;
+  /** When the active grants will be used up; null if not before the reset, if unlimited, or if they are used up already. */
+  runsOutAt: string | null;
+  /** The usage, with overage, at which the account's billing month will end. */
+  monthTotal: Exact;
+  monthEndsAt: string;
+  /** How many days the pace rests on. */
+  days: number;
 }
 
 /** How much of a feature a plan includes. */
@@ -675,6 +700,8 @@ export interface Correction {
 
 export interface Metric {
   code: string;
+  /** For display. */
+  name?: string | undefined;
   /** Default: "count". */
   aggregation?: "count" | "sum" | "max" | "min" | "latest" | "average" | "count_unique" | "time_sum" | "time_average" | undefined;
   decimals?: number | null | undefined;
@@ -703,6 +730,8 @@ export interface Metric {
 
 export interface Feature {
   code: string;
+  /** For display. */
+  name?: string | undefined;
   /** The metrics whose events draw on the feature. */
   draws?: { metric: string; rate?: number | undefined; by?: string | undefined; rates?: Record<string, number> | undefined; otherwise?: number | undefined }[] | undefined;
   /** The default allowance, for accounts that have the feature neither by a plan nor by a recurring grant. A null amount is unlimited. */
@@ -711,6 +740,8 @@ export interface Feature {
   description?: string | undefined;
   alertAtPercent?: number[] | undefined;
   alertBelow?: Amount[] | undefined;
+  /** Raise one alert per window when an account is on course to run out. */
+  alertOnPace?: boolean | undefined;
   /** Caps for every account. */
   caps?: Cap[] | undefined;
   /** What the amounts are shown in. `decimals` are those of the rates: with `{ name: "USD", decimals: 9 }`, a rate of 2500 is $0.0000025. */

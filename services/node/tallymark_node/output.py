@@ -94,6 +94,7 @@ def table(
     *,
     title: str = "",
     numbers: frozenset[int] | set[int] = frozenset(),
+    optional: Collection[int] = (),
     to: Console | None = None,
 ) -> None:
     """Draw a table.
@@ -103,6 +104,7 @@ def table(
         rows: cells, as many as there are columns.
         title: a line above the table.
         numbers: positions of the columns that are aligned to the right.
+        optional: positions of the columns that are left out if all their cells are empty.
         to: the console; standard output by default.
     """
     from rich import box
@@ -111,6 +113,10 @@ def table(
 
     target = console() if to is None else to
     lines = [[printable(cell) for cell in row] for row in rows]
+    shown = [at for at in range(len(columns)) if at not in optional or any(cells[at] for cells in lines)]
+    if len(shown) < len(columns):
+        columns, lines = [columns[at] for at in shown], [[cells[at] for at in shown] for cells in lines]
+        numbers = {shown.index(at) for at in numbers if at in shown}
     gaps = _GAP * (len(columns) - 1)
     widths = _widths([columns, *lines], numbers, target.width - gaps)
     drawn = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
@@ -260,15 +266,37 @@ def iso(time_ns: int | None) -> str | None:
 
 
 def span(start_ns: int, end_ns: int, zone: ZoneTable | None = None) -> str:
-    """Return a half-open interval for people: only dates if both ends are midnights."""
+    """Return a half-open interval for people, with its zone. November is `2026-11-01 to 2026-11-30 (UTC)`."""
     from tallymark_protocol.periods.zones import TIME_END_NS
 
     if start_ns <= 0 and end_ns >= TIME_END_NS:
         return "all time"
+    start, end = span_ends(start_ns, end_ns, zone)
+    return f"{start if start == end and start_ns < end_ns else f'{start} to {end}'} ({zone_name(zone)})"
+
+
+def span_ends(start_ns: int, end_ns: int, zone: ZoneTable | None = None) -> tuple[str, str]:
+    """Return the first and the last day of a half-open interval. An end within a day is an exact instant."""
+    from tallymark_protocol.periods.zones import TIME_END_NS
+
     start, end = moment(start_ns, zone), moment(end_ns, zone)
-    if start.endswith(" 00:00") and (end.endswith(" 00:00") or end_ns >= TIME_END_NS):
-        start, end = start.removesuffix(" 00:00"), end.removesuffix(" 00:00")
-    return f"{start} to {end if end_ns < TIME_END_NS else 'the end of time'} ({zone_name(zone)})"
+    if end_ns >= TIME_END_NS:
+        end = "the end of time"
+    elif start_ns < end_ns and _is_midnight(end_ns, zone):
+        end = day(end_ns - 1, zone)
+    else:
+        return start, end
+    return day(start_ns, zone) if _is_midnight(start_ns, zone) else start, end
+
+
+def day(time_ns: int, zone: ZoneTable | None = None) -> str:
+    """Return the date of an instant in a zone."""
+    return f"{_local(time_ns // 10**9, zone):%Y-%m-%d}"
+
+
+def _is_midnight(time_ns: int, zone: ZoneTable | None) -> bool:
+    """Return whether a day begins at an instant. Where clocks skip 00:00, a day begins at 01:00."""
+    return day(time_ns - 1, zone) < day(time_ns, zone)
 
 
 def _local(seconds: int, zone: ZoneTable | None) -> dt.datetime:

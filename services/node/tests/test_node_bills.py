@@ -184,7 +184,7 @@ def test_a_closed_bill_stays_and_the_next_one_has_the_difference_once(client, na
     assert exported(tally, NEXT, "--feature", name, columns=("used", "included", "over")) == [("7", "0", "7")]
     assert adjusted(client, name, name_of(-1)) == list(client.adjustments.list(name)) == []
     assert client.close_bills(OLD, account=name).closed_before == 1
-    assert f"{name}, over" in tally("bill", name, NEXT).stdout
+    assert f"{name}, overage" in tally("bill", name, NEXT).stdout
 
 
 def test_a_credit_note_takes_an_adjustment_off_the_next_bill(client, name):

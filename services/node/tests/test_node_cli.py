@@ -276,7 +276,7 @@ def test_usage_counts_the_events_of_a_range(tally, usage_file):
     assert found["thresholds_crossed"] == ["three", "each"]
     shown = tally(*january).stdout
     assert "3.75" in shown
-    assert "2026-01-01 to 2026-02-01 (UTC)" in shown
+    assert "2026-01-01 to 2026-01-31 (UTC)" in shown
     raw = document(tally("usage", 1, "seconds", "--period", "all", "--json"))
     assert raw["total"] == 8_000_000
 

@@ -66,8 +66,8 @@ def test_one_bound_may_have_an_offset(tally):
 
 def test_times_are_shown_by_the_metrics_clocks(tally):
     """Periods in tables begin at midnight, and each event lies in its day."""
-    assert "2025-07-01 to 2025-08-01 (America/Vancouver)" in tally("usage", 1, "calls", *JULY).stdout
+    assert "2025-07-01 to 2025-07-31 (America/Vancouver)" in tally("usage", 1, "calls", *JULY).stdout
     days = tally("usage", 1, "calls", *JULY, "--unit", "day").stdout.splitlines()
     assert days[0].split() == ["account", "1,", "calls", "by", "day", "(America/Vancouver)"]
     assert [line.split()[0] for line in days if line.endswith(" 1")] == ["2025-07-01", "2025-07-31"]
-    assert "2025-07-01 to 2025-08-01 (America/Vancouver)" in tally("alerts", 1).stdout
+    assert "2025-07-01 to 2025-07-31 (America/Vancouver)" in tally("alerts", 1).stdout

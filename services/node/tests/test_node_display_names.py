@@ -119,3 +119,27 @@ def test_names_over_http(api, code):
     assert api("PUT", f"/v1/metrics/{code}", metric | {"name": "New"})[1] == metric | {"name": "New"}
     (state,) = api("GET", f"/v1/caps?account=1&feature={code}")[1]["caps"]
     assert state["cap"]["name"] == "Daily limit"
+
+
+def words(result):
+    return " ".join(result.stdout.split())
+
+
+def test_the_command_sets_and_keeps_names(client, tally):
+    tally("metrics", "create", "pages", "--name", "Pages")
+    tally("metrics", "update", "pages", "--description", "printed")
+    assert "pages Pages" in words(tally("metrics", "list"))
+    tally("metrics", "update", "pages", "--name", "")
+    assert client.metrics.get("pages").name == ""
+
+    feature = ("print", "--draw", "pages", "--alert", "pace")
+    tally("features", "create", *feature, "--name", "Printing", "--cap", "daily=5/day,name=Daily limit")
+    tally("features", "update", *feature, "--cap", "daily=10/day")
+    assert client.features.get("print") == Feature(
+        "print", [Draw("pages")], caps=[DAILY], name="Printing", alert_on_pace=True
+    )
+    listed = words(tally("features", "list"))
+    assert "print Printing pages" in listed
+    assert 'print, cap daily: 10 per day (named "Daily limit")' in listed
+    tally("features", "update", *feature, "--name", "", "--cap", "daily=10/day,name=")
+    assert (client.features.get("print").name, client.features.get("print").caps[0].name) == ("", "")

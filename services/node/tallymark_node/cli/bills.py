@@ -160,7 +160,7 @@ def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None
             for line in found.features
             for row in _feature_rows(found, line, units.get(line.feature), zone)
         ]
-        output.table(("feature", "period", "used", "included", "over"), rows, numbers={2, 3, 4})
+        output.table(("feature", "period", "used", "included", "overage"), rows, numbers={2, 3, 4})
     for line in found.features:
         if line.over_hard_limit:
             amount = amount_text(line.over_hard_limit, measure_of(line.decimals, units.get(line.feature)))
@@ -240,7 +240,7 @@ def _adjustment_rows(one: AdjustmentLine, unit: str | None, zone: ZoneTable | No
     return [
         (f"{label}, {name}", span, _difference(amount, one.decimals, unit), cause)
         for label, span, included, over in parts
-        for name, amount in (("included", included), ("over", over))
+        for name, amount in (("included", included), ("overage", over))
         if amount
     ]
 

@@ -8,20 +8,23 @@ from tallymark_node.cli import parse
 from tallymark_node.cli.amounts import UNLIMITED, Measure, amount_text, parse_amount
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from tallymark import Cap
 
 METAVAR: Final = "CODE=AMOUNT/EVERY[,TERM...]"
 TERMS: Final = (
-    "from-first-use, per=DIMENSION, amounts.VALUE=AMOUNT, where.DIMENSION=VALUE, if-missing=share, counts=overage "
-    "and alert=PERCENT%"
+    "from-first-use, per=DIMENSION, amounts.VALUE=AMOUNT, where.DIMENSION=VALUE, if-missing=share, "
+    "counts=overage, alert=PERCENT% and name=TEXT"
 )
 _AMOUNTS_SHOWN_MAX: Final = 3  # named values; of more, only their number is shown
 
 
-def parse_cap(text: str, measure: Measure) -> Cap:
-    """Read a cap, such as `daily=50/day` or `member=10/5hours,from-first-use,per=member`. Raises InvalidRequestError."""
+def parse_cap(text: str, measure: Measure, names: Mapping[str, str] = {}) -> Cap:
+    """Read a cap, such as `daily=50/day` or `member=10/5hours,from-first-use,per=member`.
+
+    `names` are the default names, by code. Raises InvalidRequestError.
+    """
     from tallymark import Cap, InvalidRequestError
 
     first, *rest = (part.strip() for part in text.split(","))
@@ -30,7 +33,8 @@ def parse_cap(text: str, measure: Measure) -> Cap:
     try:
         if not slash:
             raise InvalidRequestError(f"write {METAVAR}, such as daily=50/day")
-        return Cap(code, parse_amount(amount, measure), every, **_terms(rest, measure))
+        terms = {"name": names.get(code, ""), **_terms(rest, measure)}
+        return Cap(code, parse_amount(amount, measure), every, **terms)
     except InvalidRequestError as error:
         raise InvalidRequestError(f"{text!s:.100}: {error.message}") from None
 
@@ -46,7 +50,7 @@ def _terms(terms: Sequence[str], measure: Measure) -> dict[str, Any]:
         match term.split("=", 1):
             case ["from-first-use"]:
                 found["from_first_use"] = True
-            case ["per" | "if-missing" | "counts" as name, value]:
+            case ["per" | "if-missing" | "counts" | "name" as name, value]:
                 found[name.replace("-", "_")] = value
             case ["alert", percent]:
                 found["alert_at_percent"].append(parse.whole(percent.removesuffix("%")))
@@ -70,7 +74,8 @@ def changed_caps(
     """
     from tallymark import InvalidRequestError, NotFoundError
 
-    found, new = {cap.code: cap for cap in old}, [parse_cap(text, measure) for text in given]
+    found = {cap.code: cap for cap in old}
+    new = [parse_cap(text, measure, {cap.code: cap.name for cap in old}) for text in given]
     named = [*removed, *(cap.code for cap in new)]
     for code in named:
         if named.count(code) > 1:
@@ -94,6 +99,7 @@ def cap_text(cap: Cap, measure: Measure) -> str:
         notes = [f"{len(notes):,} values have other amounts"]
     notes += ["also events without the dimension"] * (cap.if_missing == "share")
     notes += [f"alert at {percent}%" for percent in cap.alert_at_percent]
+    notes += [f'named "{cap.name}"'] * bool(cap.name)
     return f"{text} ({', '.join(notes)})" if notes else text
 
 

@@ -147,8 +147,7 @@ def _show(different: list[_Difference], code: str, compared: int) -> None:
             [
                 (
                     one.account,
-                    output.moment(one.window.start_ns),
-                    output.moment(one.window.end_ns),
+                    *output.span_ends(*one.window),
                     f"{one.there:,f}",
                     f"{one.here:,f}",
                     f"{one.here - one.there:+,f}",

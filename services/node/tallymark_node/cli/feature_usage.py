@@ -10,10 +10,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tallymark import AsyncClient, FeatureUsage, Refusals
+    from tallymark_protocol.periods.zones import ZoneTable
 
 
-def show_months(months: Sequence[FeatureUsage], measure: Measure, *, as_json: bool) -> None:
-    """Show what was used, included and over in some months."""
+def show_months(months: Sequence[FeatureUsage], measure: Measure, zone: ZoneTable, *, as_json: bool) -> None:
+    """Show what was used in some months of a zone, with the included part and the overage."""
     from tallymark_node import output
 
     if as_json:
@@ -29,13 +30,12 @@ def show_months(months: Sequence[FeatureUsage], measure: Measure, *, as_json: bo
     elif months:
         rows = [
             (
-                output.moment(month.period.start_ns),
-                output.moment(month.period.end_ns),
+                *output.span_ends(month.period.start_ns, month.period.end_ns, zone),
                 *(amount_text(amount, measure) for amount in (month.used, month.included, month.over)),
             )
             for month in months
         ]
-        output.table(("from (UTC)", "to", "used", "included", "over"), rows, numbers={2, 3, 4})
+        output.table((f"from ({zone.name})", "to", "used", "included", "overage"), rows, numbers={2, 3, 4})
     else:
         output.line("no billing month of the account ends in that period")
 
@@ -111,7 +111,7 @@ def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
         for one in refusals.last
     ]
     columns = ("refused at (UTC)", "call", "amount", "left of cap", "left", "overage")
-    output.table(columns, rows, numbers={2, 3, 4, 5})
+    output.table(columns, rows, numbers={2, 3, 4, 5}, optional={3})
     if refusals.count > len(refusals.last) and refusals.days:
         days = [
             (

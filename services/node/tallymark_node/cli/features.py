@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tallymark import AsyncClient, Draw, Feature, Plan, Unit
+
+_PACE: Final = "pace"  # the value of --alert for `alert_on_pace`
 
 
 @click.group(short_help="Define the features that accounts may use.")
@@ -60,9 +62,9 @@ _DEFINITION = (
         "--alert",
         "alerts",
         multiple=True,
-        metavar="PERCENT%|AMOUNT",
-        help="Raise an alert when an account has used this share of its recurring grants (80%), or has less than "
-        "this amount left (500); repeatable.",
+        metavar="PERCENT%|AMOUNT|pace",
+        help="Raise an alert when an account has used this share of its recurring grants (80%), has less "
+        "than this amount left (500), or is on course to run out (pace); repeatable.",
     ),
     click.option(
         "--cap",
@@ -75,6 +77,7 @@ _DEFINITION = (
     click.option(
         "--zone", default="UTC", show_default=True, help="IANA time zone in which days and months start."
     ),
+    click.option("--name", help="Name for display, such as 'AI credits'."),
     click.option("--description", default="", help="Free-text description."),
 )
 
@@ -96,12 +99,13 @@ async def _defined(
     overage: str | None,
     alerts: tuple[str, ...],
     zone: str,
+    name: str | None,
     description: str,
     caps: tuple[str, ...],
     removed_caps: tuple[str, ...] = (),
     before: Feature | None = None,
 ) -> Feature:
-    """Return the feature that a command's arguments define. It keeps the unit and the caps of `before` that they don't name."""
+    """Return the feature that the arguments define. By default it has the name, unit and caps of `before`."""
     from tallymark import Allowance, Feature
     from tallymark_protocol.definitions.features import amount_decimals
 
@@ -110,6 +114,7 @@ async def _defined(
     schemas = [schema for schema in await client.metrics.list() if schema.code in named]
     new_unit = _unit(unit, before.unit if before else None)
     measure = measure_of(amount_decimals(schemas, new_unit), new_unit.name if new_unit else None)
+    marks = [mark for mark in alerts if mark != _PACE]
     allowance = None
     if default is not None:
         amount, _, every = default.partition("/")
@@ -125,11 +130,13 @@ async def _defined(
         time_zone=zone,
         description=description,
         alert_at_percent=[
-            _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in alerts if mark.endswith("%")
+            _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in marks if mark.endswith("%")
         ],
-        alert_below=[parse_amount(mark, measure) or 0 for mark in alerts if not mark.endswith("%")],
+        alert_below=[parse_amount(mark, measure) or 0 for mark in marks if not mark.endswith("%")],
         caps=cap_text.changed_caps(before.caps if before else [], caps, removed_caps, measure),
         unit=new_unit,
+        name=(before.name if before else "") if name is None else name,
+        alert_on_pace=_PACE in alerts,
     )
 
 
@@ -190,7 +197,8 @@ async def update(options: Options, **definition: Any) -> None:
     """Replace the whole definition of the feature CODE. The change applies to new events, and existing grants stay.
 
     The feature keeps its caps, unless --cap replaces one with the same code or --remove-cap names it. It keeps
-    its unit, unless --unit renames it, or --unit '' removes a unit without decimals.
+    its unit, unless --unit renames it, or --unit '' removes a unit without decimals. The feature and its caps
+    keep their names, unless --name or the term name= sets another.
     """
     async with connected(options) as client:
         before = await client.features.get(definition["code"])
@@ -217,10 +225,11 @@ async def list_(options: Options, shows_rates: bool) -> None:
         output.line("there are no features yet; create one with `tallymark features create CODE`")
     else:
         output.table(
-            ("feature", "drawn on by", "default allowance", "alerts", "zone", "description"),
+            ("feature", "name", "drawn on by", "default allowance", "alerts", "zone", "description"),
             [
                 (
                     feature.code,
+                    feature.name,
                     rate_text.draws_text(feature),
                     _default(feature, default_plan, measures.get(feature.code)),
                     _alert_thresholds(feature, measures.get(feature.code)),
@@ -229,6 +238,7 @@ async def list_(options: Options, shows_rates: bool) -> None:
                 )
                 for feature in found
             ],
+            optional={1},
         )
         for feature in found:
             for cap in feature.caps:
@@ -335,7 +345,9 @@ def _default(feature: Feature, plan: Plan | None, measure: Measure) -> str:
 
 def _alert_thresholds(feature: Feature, measure: Measure) -> str:
     below = [f"below {amount_text(mark, measure)}" for mark in feature.alert_below]
-    return "; ".join([*(f"{mark}%" for mark in feature.alert_at_percent), *below])
+    return "; ".join(
+        [*(f"{mark}%" for mark in feature.alert_at_percent), *below, *[_PACE] * feature.alert_on_pace]
+    )
 
 
 def _feature_json(feature: Feature) -> Any:

@@ -129,6 +129,7 @@ _threshold_help = (
     metavar="METRIC",
     help="Like --also, and backfill the earlier events of METRIC too.",
 )
+@click.option("--name", default="", help="Name for display, such as 'API calls'.")
 @click.option("--description", default="", help="Free-text description.")
 @click.option(
     "--scaled",
@@ -153,6 +154,7 @@ async def create(
     decimals: int | None,
     also: str | None,
     counted: str | None,
+    name: str,
     description: str,
     scaled: bool,
 ) -> int | None:
@@ -179,6 +181,7 @@ async def create(
         time_zone=zone,
         unique_type=UniqueType[(unique or "uint64").upper()],
         grace_seconds=None if grace is None else parse.duration_seconds(grace),
+        name=name,
         description=description,
         retain_raw_days=retain_raw_days,
         decimals=decimals,
@@ -241,10 +244,11 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
         output.line("there are no metrics yet; create one with `tallymark metrics create CODE`")
         return None
     output.table(
-        ("metric", "counts", "period", "dimensions", "thresholds", "description"),
+        ("metric", "name", "counts", "period", "dimensions", "thresholds", "description"),
         [
             (
                 schema.code,
+                schema.name,
                 _counts(schema),
                 _period(schema),
                 "; ".join(_dimension(item.key, item.values) for item in schema.filters),
@@ -253,6 +257,7 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
             )
             for schema in schemas
         ],
+        optional={1},
     )
     return None
 
@@ -276,6 +281,7 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
     metavar="CODE",
     help="Permanently stop a threshold from raising alerts; repeatable.",
 )
+@click.option("--name", help="Set the name for display.")
 @click.option("--description", help="Set the description.")
 @click.option(
     "--retain-raw-days",
@@ -304,6 +310,7 @@ async def update(
     dimension: tuple[str, ...],
     threshold: tuple[str, ...],
     retire: tuple[str, ...],
+    name: str | None,
     description: str | None,
     retain_raw_days: int | None,
     decimals: int | None,
@@ -312,18 +319,19 @@ async def update(
 ) -> int | None:
     """Update the metric CODE.
 
-    You can add thresholds and dimension values, retire thresholds, and set the description, retention, decimals and
-    grace period. Nothing else about a metric can change. Additions that already exist are ignored.
+    You can add thresholds and dimension values, retire thresholds, and set the name, description, retention,
+    decimals and grace period. Nothing else about a metric can change. Existing additions are ignored.
     """
     import msgspec
 
     from tallymark import InvalidRequestError
 
     additions = parse.added_dimension_values(dimension)
-    values = (description, retain_raw_days, decimals, grace)
+    values = (name, description, retain_raw_days, decimals, grace)
     if not additions and not threshold and not retire and values == (None,) * len(values):
         raise InvalidRequestError(
-            "nothing to change: give --dimension, --threshold, --retire, --description, --retain-raw-days, --decimals or --grace"
+            "nothing to change: give --dimension, --threshold, --retire, --name, --description, "
+            "--retain-raw-days, --decimals or --grace"
         )
     grace_seconds = None if grace is None else parse.duration_seconds(grace)
     parse.thresholds(threshold, SCALED_DECIMALS)  # refuse nonsense without asking a server
@@ -339,6 +347,7 @@ async def update(
                 schema,
                 filters=_with_values(schema, additions),
                 thresholds=[*kept, *(item for item in added if item not in kept)],
+                name=schema.name if name is None else name,
                 description=schema.description if description is None else description,
                 retain_raw_days=schema.retain_raw_days
                 if retain_raw_days is None
@@ -404,6 +413,7 @@ def schema_json(schema: MetricSchema) -> dict[str, Any]:
 
     return {
         "code": schema.code,
+        **({"name": schema.name} if schema.name else {}),
         "agg_type": schema.agg_type.name,
         "filters": [{"key": item.key, "values": list(item.values)} for item in schema.filters],
         "thresholds": [

@@ -25,6 +25,7 @@ from tallymark_node.cli.definitions.entries import (
 from tallymark_node.cli.definitions.file import keys_of, tables_of
 from tallymark_node.cli.definitions.toml_text import path_text, value_text
 from tallymark_node.cli.effects import many, migration_advice
+from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.definitions.plans import is_same_definition
 
 Action = Literal["create", "update", "delete", "keep"]
@@ -121,7 +122,7 @@ class _Comparison:
             notes = [f"{accounts} with usage or grants"] * bool(accounts)
             if old is not None and old.default != new.default:
                 notes.append("the default allowance changes immediately")
-            if old is not None and old.caps != new.caps:
+            if old is not None and caps_named_as(old.caps, new.caps) != new.caps:
                 notes.append("the caps change immediately")
             yield self._change("features", new, notes)
 

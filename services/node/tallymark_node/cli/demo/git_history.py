@@ -155,6 +155,7 @@ def metric_schemas(sample: list[Change]) -> list[MetricSchema]:
     def schema(code: str, agg_type: AggType, description: str, *thresholds: AlertThreshold) -> MetricSchema:
         return MetricSchema(
             code=code,
+            name=code.replace("_", " ").capitalize(),
             agg_type=agg_type,
             filters=dimensions,
             thresholds=list(thresholds),

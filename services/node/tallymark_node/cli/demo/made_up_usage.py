@@ -21,11 +21,18 @@ ACCOUNTS: Final = [
 ]
 CALLS, SEATS, STORAGE, TOKENS = "api_calls", "seats", "storage_gb", "tokens"
 METRICS: Final = [
-    MetricSchema(code=CALLS, agg_type=AggType.SUM, period_type=PeriodType.CALENDAR),
-    MetricSchema(code=SEATS, agg_type=AggType.MAX, period_type=PeriodType.CALENDAR),
-    MetricSchema(code=STORAGE, agg_type=AggType.LATEST, period_type=PeriodType.CALENDAR, decimals=1),
+    MetricSchema(code=CALLS, name="API calls", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR),
+    MetricSchema(code=SEATS, name="Seats", agg_type=AggType.MAX, period_type=PeriodType.CALENDAR),
+    MetricSchema(
+        code=STORAGE,
+        name="Storage (GB)",
+        agg_type=AggType.LATEST,
+        period_type=PeriodType.CALENDAR,
+        decimals=1,
+    ),
     MetricSchema(
         code=TOKENS,
+        name="Tokens",
         agg_type=AggType.SUM,
         period_type=PeriodType.CALENDAR,
         filters=[DimensionFilter(key="model")],

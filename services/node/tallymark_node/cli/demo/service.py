@@ -68,11 +68,19 @@ _MEMBERS: Final = ("ada", "ben", "chloe", "dev", "ci-bot")  # who take turns by 
 # Each with whether the customer has set it. They are monthly, because a cap refuses a take from before its running window.
 _CAPS: Final = [
     (
-        Cap("member", 900_000, "month", per="member", amounts={"ci-bot": 1_200_000}, alert_at_percent=[80]),
+        Cap(
+            "member",
+            900_000,
+            "month",
+            per="member",
+            amounts={"ci-bot": 1_200_000},
+            alert_at_percent=[80],
+            name="Member limit",
+        ),
         False,
     ),
-    (Cap("large_model", 3_000_000, "month", where={"model": "large"}), False),
-    (Cap("overage_budget", 3_000_000, "month", counts="overage"), True),
+    (Cap("large_model", 3_000_000, "month", where={"model": "large"}, name="Large model"), False),
+    (Cap("overage_budget", 3_000_000, "month", counts="overage", name="Overage budget"), True),
 ]
 
 
@@ -185,7 +193,14 @@ async def _ingest(client: AsyncClient, events: list[Event]) -> None:
 
 
 async def _create_plans(client: AsyncClient, start_ns: int) -> None:
-    feature = Feature(FEATURE, [Draw(TOKENS)], alert_at_percent=[80, 100], description=_DESCRIPTION)
+    feature = Feature(
+        FEATURE,
+        [Draw(TOKENS)],
+        name="AI tokens",
+        alert_at_percent=[80, 100],
+        alert_on_pace=True,
+        description=_DESCRIPTION,
+    )
     with contextlib.suppress(AlreadyExistsError):
         await client.features.create(feature)
     for plan in _PLANS:
