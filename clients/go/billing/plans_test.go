@@ -59,6 +59,7 @@ func TestASubscriptionIsChangedWithdrawnAndCancelled(t *testing.T) {
 	must(t, err)
 	api, sso := entitlements["go_api"], entitlements["go_sso"]
 	equal(t, []any{api.Left, api.RolledOver, api.Limit, api.MaxOverage, sso.Allowed, sso.Left}, []any{"260", "60", billing.LimitSoft, "7", true, ""})
+	equal(t, []any{api.Amount, api.TotalUsed, api.Estimate == nil, api.IsSwitch, sso.IsSwitch}, []any{"260", "0", true, false, true})
 	bill, err := client.Bills.Get(ctx, account, "2025-03")
 	must(t, err)
 	used := bill.Plans[0].Features

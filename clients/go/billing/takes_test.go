@@ -17,7 +17,7 @@ func TestCapsRefuseTakesAndReservations(t *testing.T) {
 	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: "go_tokens", AggType: billing.AggSum}))
 	createFeature(t, ctx, `{"code": "go_ai", "draws": [{"metric": "go_tokens"}]}`)
 	member := billing.Cap{
-		Code: "member", Amount: "10", Every: "5 hours", FromFirstUse: true, Per: "teamMember",
+		Code: "member", Name: "Per member", Amount: "10", Every: "5 hours", FromFirstUse: true, Per: "teamMember",
 		Amounts: map[string]string{"bigBoss": "30", "no_limit": billing.Unlimited}, AlertAtPercent: []int{100},
 	}
 	plan, err := client.Plans.Create(ctx, billing.Plan{Code: "go_capped", Features: map[string]billing.Allowance{"go_ai": {Amount: "1000", Caps: []billing.Cap{member}}}})
@@ -35,7 +35,7 @@ func TestCapsRefuseTakesAndReservations(t *testing.T) {
 	equal(t, taken.Decision, billing.Decision{Allowed: true, Left: "970"})
 	taken, err = client.Take(ctx, take)
 	must(t, err)
-	equal(t, []any{taken.Allowed, taken.Cap, taken.RetryAfter > 17_000, strings.Contains(taken.Message, "the cap")}, []any{false, "member", true, true})
+	equal(t, []any{taken.Allowed, taken.Cap, taken.CapLeft, taken.RetryAfter > 17_000, strings.Contains(taken.Message, "the cap")}, []any{false, "member", "0", true, true})
 	alert := <-raised.C
 	equal(t, []string{alert.Cap, alert.CapValue}, []string{"member", "bigBoss"})
 

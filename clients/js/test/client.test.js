@@ -397,7 +397,7 @@ test("a mistake in a subscription is refused, and changes nothing", async () => 
 test("caps keep the spelling of their values, and name themselves in refusals and alerts", async () => {
   const metric = await newMetric();
   const window = { every: "5 hours", fromFirstUse: true };
-  const member = { code: "member", amount: "10", ...window, per: "teamMember", amounts: { bigBoss: "30", no_limit: null }, alertAtPercent: [100] };
+  const member = { code: "member", name: "Per member", amount: "10", ...window, per: "teamMember", amounts: { bigBoss: "30", no_limit: null }, alertAtPercent: [100] };
   const large = { code: "large", amount: "15", ...window, where: { model_name: "extraLarge" }, ifMissing: "share" };
   assert.deepEqual((await admin.features.create({ code: "capped", draws: [{ metric }], caps: [member] })).caps, [member]);
   assert.deepEqual((await admin.plans.create({ code: "capped", features: { capped: { amount: 1000, caps: [large] } } })).features.capped.caps, [large]);

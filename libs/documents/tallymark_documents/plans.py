@@ -206,6 +206,23 @@ def plan_of(document: PlanDocument, decimals: Decimals) -> Plan:
     )
 
 
+def with_cap_names(document: PlanDocument, current: Plan) -> PlanDocument:
+    """Return a document whose caps without the field `name` have the names of the plan's current version.
+
+    Released Go clients drop the field from the plans that they read and update.
+    """
+    features = dict(document.features)
+    for code, allowance in document.features.items():
+        if allowance.caps and code in current.features:
+            names = {cap.code: cap.name for cap in current.features[code].caps}
+            caps = [
+                msgspec.structs.replace(cap, name=names.get(cap.code, "")) if cap.name is UNSET else cap
+                for cap in allowance.caps
+            ]
+            features[code] = msgspec.structs.replace(allowance, caps=caps)
+    return msgspec.structs.replace(document, features=features)
+
+
 def plan_document(plan: Plan, decimals: Decimals) -> PlanDocument:
     """Return a plan for JSON."""
     return PlanDocument(

@@ -1,13 +1,16 @@
 """Metrics, features and caps have names for display, which older clients neither see nor drop."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
 from tallymark import AggType, Allowance, Cap, Client, Draw, Feature, InvalidRequestError, MetricSchema, Plan
 from tallymark.connections import gateways
 
-DAILY = Cap("daily", 10, "day", name="Daily limit")
-HOURLY = Cap("hourly", 50, "hour", name="Stündlich <b>")
+cap = partial(Cap, from_first_use=True)  # so no window ends during a test
+DAILY = cap("daily", 10, "day", name="Daily limit")
+HOURLY = cap("hourly", 50, "hour", name="Stündlich <b>")
 
 
 @pytest.fixture(scope="module")
@@ -66,11 +69,11 @@ def test_a_switch_has_no_pace(client):
 
 def test_a_cap_without_a_name_shows_the_one_it_replaces(client, code):
     client.subscribe(code, code)
-    assert names(client.caps.set(code, code, Cap("daily", 20, "day"))) == names(
-        client.caps.set(code, code, Cap("hourly", 60, "hour"))
+    assert names(client.caps.set(code, code, cap("daily", 20, "day"))) == names(
+        client.caps.set(code, code, cap("hourly", 60, "hour"))
     )
     assert names(client.caps.list(code, code)) == {"daily": "Daily limit", "hourly": HOURLY.name}
-    assert names(client.caps.set(code, code, Cap("daily", 20, "day", name="Deal")))["daily"] == "Deal"
+    assert names(client.caps.set(code, code, cap("daily", 20, "day", name="Deal")))["daily"] == "Deal"
 
 
 def test_a_new_name_keeps_counts_and_balances(client, code):
@@ -83,11 +86,20 @@ def test_a_new_name_keeps_counts_and_balances(client, code):
     assert client.take(code, code, 2).left == 90
 
 
+def test_a_new_name_of_a_plans_cap_is_no_downgrade(client, code):
+    client.subscribe(code, code)
+    assert client.take(code, code, 8)
+    client.plans.update(Plan(code, {code: Allowance(1_000, caps=[replace(HOURLY, name="New")])}))
+    assert client.plans.migrate(code).at_once == {1: 1}
+    assert {one.cap.name: one.used for one in client.caps.list(code, code)} == {"Daily limit": 8, "New": 8}
+    assert client.entitlement(code, code).left == 992
+
+
 def test_an_older_client_sees_no_names(client, old, code):
     client.subscribe(code, code, overrides={code: Allowance(5, caps=[DAILY])})
-    feature, unnamed = old.features.get(code), Cap("daily", 10, "day")
+    feature, unnamed = old.features.get(code), cap("daily", 10, "day")
     assert feature == Feature(code, [Draw(code)], Allowance(100), caps=[unnamed])
-    assert old.plans.get(code).features[code].caps == [Cap("hourly", 50, "hour")]
+    assert old.plans.get(code).features[code].caps == [cap("hourly", 50, "hour")]
     assert names(old.caps.list(code, code)) == {"daily": "", "hourly": ""}
     assert [one.overrides[code].caps for one in old.subscriptions(code)] == [[unnamed]]
 
@@ -99,13 +111,13 @@ def test_an_older_client_drops_no_names(client, old, code):
     old.features.update(replace(old.features.get(code), description="changed"))
     assert client.features.get(code) == replace(before, description="changed")
     assert old.plans.update(old.plans.get(code)).version == 1
-    old.plans.update(Plan(code, {code: Allowance(7, caps=[Cap("hourly", 50, "hour")])}))
+    old.plans.update(Plan(code, {code: Allowance(7, caps=[cap("hourly", 50, "hour")])}))
     assert client.plans.get(code).features[code] == Allowance(7, caps=[HOURLY])
 
     client.subscribe(code, code, overrides={code: Allowance(5, caps=[replace(DAILY, name="Deal")])})
-    old.subscribe(code, code, overrides={code: Allowance(6, caps=[Cap("daily", 11, "day")])})
-    client.caps.set(code, code, Cap("own", 1, "week", name="Own"))
-    old.caps.set(code, code, Cap("own", 2, "week"))
+    old.subscribe(code, code, overrides={code: Allowance(6, caps=[cap("daily", 11, "day")])})
+    client.caps.set(code, code, cap("own", 1, "week", name="Own"))
+    old.caps.set(code, code, cap("own", 2, "week"))
     held = {state.cap.name: state.amount for state in client.caps.list(code, code)}
     assert held == {"Deal": 11, HOURLY.name: 50, "Own": 2}
 
@@ -134,12 +146,12 @@ def test_the_command_sets_and_keeps_names(client, tally):
 
     feature = ("print", "--draw", "pages", "--alert", "pace")
     tally("features", "create", *feature, "--name", "Printing", "--cap", "daily=5/day,name=Daily limit")
-    tally("features", "update", *feature, "--cap", "daily=10/day")
+    tally("features", "update", *feature, "--cap", "daily=10/day,from-first-use")
     assert client.features.get("print") == Feature(
         "print", [Draw("pages")], caps=[DAILY], name="Printing", alert_on_pace=True
     )
     listed = words(tally("features", "list"))
     assert "print Printing pages" in listed
-    assert 'print, cap daily: 10 per day (named "Daily limit")' in listed
+    assert 'print, cap daily: 10 per day from the first use (named "Daily limit")' in listed
     tally("features", "update", *feature, "--name", "", "--cap", "daily=10/day,name=")
     assert (client.features.get("print").name, client.features.get("print").caps[0].name) == ("", "")
