@@ -221,6 +221,7 @@ otel: .tools/otel/.done ## install OpenTelemetry's SDKs, its OpenAI instrumentat
 .PHONY: screenshots
 screenshots: $(VENV)/.test browser core ## take the manual's pictures of the screens
 	@$(BIN)/python -m tests.screens.screenshots
+	@$(BIN)/python -m tests.screens.component_screenshot
 
 .PHONY: wheels
 DIST ?= dist

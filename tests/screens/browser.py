@@ -31,6 +31,8 @@ _FLAGS = [
 ]
 _SECONDS = 60
 PACKAGES = Path(__file__).parents[2] / ".tools/screens/node_modules"  # `make browser` installs them
+_FRAMED_TEXT = """[document.body, document.querySelector("tallymark-usage")?.shadowRoot?.firstChild]
+    .map((one) => one?.innerText ?? "").join("")"""
 _AXE = """axe.run({ resultTypes: ["violations"] }).then(({ violations }) => violations
     .filter(({ impact }) => impact === "serious" || impact === "critical")
     .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`)))"""
@@ -135,7 +137,7 @@ class Page:
         world = await self.call("Page.createIsolatedWorld", frameId=frame["frame"]["id"])
         found = await self.call(
             "Runtime.evaluate",
-            expression="document.body?.innerText ?? ''",
+            expression=_FRAMED_TEXT,
             contextId=world["executionContextId"],
             returnByValue=True,
         )

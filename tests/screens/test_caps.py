@@ -7,7 +7,6 @@ import pytest
 
 from tallymark import Allowance, Cap, Draw, Event, Feature, Plan
 
-from .test_looks import flaws_of
 from .test_plans import SCRIPT, confirm, submit, world
 
 __all__ = ["world"]
@@ -70,26 +69,6 @@ async def test_support_finds_a_member_and_raises_adds_and_removes_caps(world):
     assert found["large", "account"].cap == Cap("large", 5, "day", where={"model": "large"})
     text = await page.go(f"{base}#/operations")
     assert ("cap set" in text, "cap removed" in text) == (True, True)
-
-
-async def test_a_customer_sets_a_budget_only_if_the_token_allows_it(world):
-    client, page, base = world
-    await sell(client)
-    text = await page.go(f"{base}customer#features=api&token={await client.keys.token('acme')}")
-    assert ("member-11" in text, "your plan" in text) == (True, True)
-    assert [words for words in ("Budget", "New cap", "Raise", "Remove") if words in text] == []
-    await page.go(f"{base}customer#features=api&token={await client.keys.token('acme', sets_caps=True)}")
-    assert "Raise" not in await page.text_with("Budget for overage of api")
-    await page.fill("budget", "300")
-    await page.click("Set the budget")
-    assert "300 of overage each month" in await page.text_with("It is done")
-    budget = (await caps_of(client))["overage_budget", "customer"]
-    assert budget.cap == Cap("overage_budget", 300, "month", counts="overage")
-    assert await flaws_of(page) == []
-    await page.click("Remove")
-    await page.click("Yes, remove")
-    await page.text_with("per member, alerts at 100 %\n\tyour plan\t–\t–\t–\tby member, below\t\n\nsession")
-    assert set(await caps_of(client)) == {("member", "plan"), ("session", "plan")}
 
 
 async def test_the_forms_of_plans_and_features_keep_the_caps_that_they_do_not_change(world):

@@ -111,10 +111,8 @@ async def test_every_full_screen_looks_right(world, unused_tcp_port):
     hook = await client.webhooks.create(nobody)
     await sample.fill(client)
     sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
-    async with AsyncClient(node.address, key=(await client.keys.create("site", ["read"])).secret) as site:
-        own = f"customer#token={await site.keys.token(ACCOUNT)}&metrics=tokens&features=included_tokens,included_calls"
     screens = [*SCREENS, *OF_USAGE, *OF_PLANS, f"webhooks/{hook.id}", f"senders/{sender.id}"]
-    await check_looks(page, node, [*(f"#/{screen}" for screen in screens), own])
+    await check_looks(page, node, [f"#/{screen}" for screen in screens])
 
 
 def early_changes(folder):

@@ -25,6 +25,7 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 
 from .browser import browser
+from .customer_scene import shown
 from .test_looks import ADMIN, CLOSE, flaws_of
 
 pytestmark = pytest.mark.ci
@@ -241,8 +242,9 @@ async def test_a_customer_sees_the_plan_and_a_key_is_offered_only_what_it_may_do
         "import('/screens/api.js').then(({ ask }) => ask('/v1/tokens', {}, { method: 'POST', document: { account: 'acme' } }))"
     )
     await page.load(f"{base}customer#token={token['token']}&features=api&lang=en")
-    text = await page.text_with("Includes 50,000 rolled over.")
-    assert "pro × 2 Changes to starter × 2, version 1, on" in text
+    assert "Pro 2 seats Changes to Starter with 2 seats on" in await shown(
+        page, "Includes 50,000 rolled over"
+    )
 
 
 @pytest.mark.long

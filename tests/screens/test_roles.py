@@ -16,17 +16,14 @@ from tallymark import (
     Draw,
     Event,
     Feature,
-    InvalidRequestError,
     MetricSchema,
     PeriodType,
 )
-from tallymark_api.pages.screen_files import screen_files
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.disk import RealDisk
 
-from . import sample
 from .browser import SAVED, browser
 from .test_looks import ADMIN, CLOSE, flaws_of, opened
 
@@ -35,19 +32,14 @@ pytestmark = pytest.mark.ci
 SCRIPT = "<img src=x onerror=alert(1)>"
 MARCH, APRIL = (dt.datetime(2025, month, 10, tzinfo=dt.UTC) for month in (3, 4))
 GB = MetricSchema(code="gb", agg_type=AggType.SUM, decimals=1, period_type=PeriodType.CALENDAR)
-LOGO = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 3 1" width="120" height="40"><rect width="3" height="1"/></svg>'
 
 
 @pytest.fixture
 async def world(tmp_path):
     """Return a client, a tab, and the address of the screens."""
-    (tmp_path / "logo.svg").write_text(LOGO)
-    brand = {"api_brand_color": "#0b57d0", "api_brand_logo": str(tmp_path / "logo.svg")}
     async with (
         dev.running(
-            Settings(
-                port=0, data_dir=str(tmp_path / "data"), admin_key=ADMIN, webhook_allow_private=True, **brand
-            )
+            Settings(port=0, data_dir=str(tmp_path / "data"), admin_key=ADMIN, webhook_allow_private=True)
         ) as node,
         AsyncClient(node.address, key=ADMIN) as client,
         browser() as page,
@@ -443,31 +435,3 @@ async def test_a_file_of_distinct_values_counts_for_good(world):
         ["account,metric,value,time", "acme,users,9,2025-04-09T00:00:00Z", "acme,gb,1,2025-04-09T00:00:00Z"],
     )
     await page.text_with("put its rows into a file of their own")
-
-
-async def test_a_customers_page_has_the_brand_the_language_and_no_token(world):
-    client, page, base = world
-    await sample.fill(client)
-    await client.ingest(Event("kiwi", "tokens", 1_234_567))
-    await page.load(f"{base}#/overview")
-    secret = (await client.keys.create("site", ["read"])).secret
-    issue = json.dumps(
-        {"method": "POST", "headers": {"Authorization": f"Bearer {secret}"}, "body": '{"account": "kiwi"}'}
-    )
-    token = await page.run(
-        f"fetch('/v1/tokens', {issue}).then((answer) => answer.json()).then((found) => found.token)"
-    )
-    await page.load(f"{base}customer#token={token}&metrics=tokens&features=included_tokens&lang=de")
-    assert "3.765.433 left" in await page.text_with("1.234.567 of 5.000.000 used")
-    assert token not in await page.run("location.href")
-    assert await page.run("getComputedStyle(document.querySelector('.bar')).fill") == "rgb(11, 87, 208)"
-    assert await page.run("document.querySelector('.logo').offsetHeight") == 40
-    await page.call("Page.reload")
-    await page.text_with("1.234.567")
-    assert page.errors == []
-
-
-@pytest.mark.parametrize(("name", "said"), [("logo.gif", "ends with .png"), ("missing.png", "can't be read")])
-def test_a_logo_that_cant_be_shown_is_refused(tmp_path, name, said):
-    with pytest.raises(InvalidRequestError, match=said):
-        screen_files([], logo=str(tmp_path / name))

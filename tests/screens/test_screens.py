@@ -2,16 +2,12 @@
 
 import asyncio
 import datetime as dt
-import html
 import sys
 import time
 from pathlib import Path
-from urllib.parse import quote
 
 import msgspec
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import TestServer
 
 from tallymark import (
     AggType,
@@ -31,6 +27,7 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 
 from .browser import SAVED, browser
+from .customer_scene import press, shown
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "services" / "alerts" / "tests" / "senders"))
 from stripe_account import HOUR, KEY, METER, StripeAccount, StripeServer
@@ -165,57 +162,6 @@ async def test_a_table_becomes_a_file_without_formulas(node):
             '"\'=HYPERLINK(""x""),ä",1,1',
         ]
         assert page.errors == []
-
-
-@pytest.fixture
-async def site():
-    """Return the address of another site, whose page shows in a frame what its query names."""
-
-    async def show(request):
-        return web.Response(
-            text=f'<link rel="icon" href="data:,"><iframe src="{html.escape(request.query["of"])}"></iframe>',
-            content_type="text/html",
-        )
-
-    application = web.Application()
-    application.router.add_get("/", show)
-    async with TestServer(application) as server:
-        yield f"http://{server.host}:{server.port}"
-
-
-async def test_a_customer_sees_one_account_in_another_sites_frame(tmp_path, site):
-    """The customer's own page may be framed by the sites that the operator names. No other page may."""
-    settings = Settings(port=0, data_dir=str(tmp_path), admin_key=ADMIN, api_frames=site)
-    async with (
-        dev.running(settings) as running,
-        AsyncClient(running.address, key=ADMIN) as client,
-        browser() as page,
-    ):
-        await client.metrics.create(MetricSchema(code="calls"))
-        await client.ingest([Event(name, "calls", 1) for name in ("acme", "rival", "rival")])
-        secret = (await client.keys.create("site", ["read"])).secret
-        async with AsyncClient(running.address, key=secret) as other:
-            token = await other.keys.token("rival")
-
-        async def shown(address):
-            await page.load(f"{site}/?of={quote(f'http://{running.api_address}/{address}')}")
-            async with asyncio.timeout(30):
-                while "…" in (text := await page.framed()) or not text:
-                    await page.run("new Promise((done) => setTimeout(done, 50))")
-            return text
-
-        text = await shown(f"customer#token={token}&metrics=calls")
-        assert [line for line in text.splitlines() if line][:4] == ["← earlier", "This month", "calls", "2"]
-        assert "names no token" in await shown("customer#metrics=calls")
-        assert "has expired" in await shown("customer#token=tm_wrong&metrics=calls")
-        refused = "Failed to load resource: the server responded with a status of 401 (Unauthorized)"
-        assert set(page.errors) == {refused}
-        await page.load(f"{site}/?of={quote(f'http://{running.api_address}/')}")
-        async with asyncio.timeout(30):
-            # The last page's other requests may still be refused.
-            while not (errors := [error for error in page.errors if error != refused]):
-                await page.run("new Promise((done) => setTimeout(done, 50))")
-        assert "frame-ancestors 'none'" in errors[0]
 
 
 async def test_a_key_shows_what_it_covers(node):
@@ -432,11 +378,11 @@ async def test_an_accounts_plan_is_shown_by_its_own_month(node):
             await page.load(
                 f"http://{node.api_address}/customer#token={await other.keys.token('kiwi')}&metrics=jobs"
             )
-        assert " 17, 20" in await page.text_with("623")
-        await page.click("← earlier")
-        assert "later →" in await page.text_with("0 in ")
-        await page.click("later →")
-        await page.text_with("623")
+        assert " 17" in await shown(page, "Jobs 623 41 in the month before")
+        await press(page, "Earlier month")
+        await shown(page, "Jobs 41 0 in the month before")
+        await press(page, "Later month")
+        await shown(page, "Jobs 623")
 
 
 async def test_the_screens_of_joined_accounts_name_each_other(node):

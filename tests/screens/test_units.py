@@ -6,6 +6,7 @@ import pytest
 from tallymark import AggType, Allowance, Cap, DimensionFilter, Draw, Event, Feature, MetricSchema, Plan, Unit
 
 from .browser import SAVED
+from .customer_scene import shown
 from .test_looks import flaws_of
 from .test_plans import SCRIPT, confirm, submit, world
 
@@ -67,12 +68,10 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
     assert await flaws_of(page) == []
 
     link = f"{base}customer#features=ai&token={await client.keys.token('acme')}"
-    text = await page.go(link)
-    assert "$8.4974975 left" in text
-    assert "$0.0025025\t$0.00\t$5.9974975" in text
-    assert await flaws_of(page) == []
-    await page.go(f"{link}&lang=de")
-    await page.text_with("8,4974975\u00a0$ left")
+    await page.load(link)
+    assert "$0.0025025 of $6.00" in await shown(page, "$8.4974975 left")
+    await page.load(f"{link}&lang=de")
+    await shown(page, "8,4974975 $ left")
 
     await client.metrics.create(MetricSchema(code="images", agg_type=AggType.SUM))
     await page.go(f"{base}#/plans")

@@ -40,7 +40,7 @@ from tallymark_api.server import gate
 from tallymark_api.server.connection import DateAndClockHeaders, DateHeader, HttpConnection, header_lines
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.idempotency import KeptAnswers
-from tallymark_api.server.origins import Origins
+from tallymark_api.server.origins import Origins, headers_of_refusal
 from tallymark_api.server.request import Request
 from tallymark_api.server.router import Router
 from tallymark_api.stripe.follower import StripeFollower
@@ -65,6 +65,9 @@ _log = logging.getLogger(__name__)
 _SWEEP_SECONDS: Final = 5.0
 _SHUTDOWN_SECONDS: Final = 10.0  # for the requests in progress to end
 _NOT_STORED: Final = b"Cache-Control: no-store\r\n"
+_FOR_ALL_SITES: Final = header_lines(
+    {"Access-Control-Allow-Origin": "*", "Cross-Origin-Resource-Policy": "cross-origin"}
+)
 _SECURITY: Final = header_lines(
     {
         "X-Content-Type-Options": "nosniff",
@@ -321,14 +324,14 @@ class ApiService:
             await self._handle_gate(connection, request)
             return
         if (page := self._pages.get(request.raw_path)) is not None and request.method in {"GET", "HEAD"}:
-            connection.respond(
-                request, 200, *_page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))
-            )
+            lines, content = _page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))
+            is_public = request.raw_path == screen_files.COMPONENT_PATH
+            connection.respond(request, 200, lines + _FOR_ALL_SITES if is_public else lines, content)
             return
         began_ns = self._clock.monotonic_ns()
         self.counters.under_way += 1
         route = ""
-        headers: dict[str, str] = {}
+        headers = headers_of_refusal(request)
         try:
             headers = self._origins.checked(request)
             if headers and request.method == "OPTIONS":

@@ -7,6 +7,8 @@ from typing import Final
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import NotFoundError
+from tallymark_protocol.model import Plan
+from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, KeyValue, absent, unchanged
 
@@ -105,3 +107,30 @@ class PlanVersions:
 async def read_plans(coordinator: Coordinator, code: str = "") -> PlanVersions:
     """Return the versions of all plans, or of one. Raises UnavailableError."""
     return PlanVersions((await coordinator.range(PLANS + (f"{code}/".encode() if code else b""))).items)
+
+
+class PlanCatalog(Catalog):
+    """The current version of each plan, for display. Plans are decoded at the first use after a change."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        super().__init__(coordinator, PLANS)
+        self._plans: dict[str, Plan] | None = None
+
+    def _advance(self, revision: int) -> None:
+        super()._advance(revision)
+        self._plans = None
+
+    def _current(self) -> dict[str, Plan]:
+        if self._plans is None:
+            self._plans = {one.plan.code: one.plan for one in PlanVersions(self.items()).all_current()}
+        return self._plans
+
+    def name_of(self, code: str) -> str:
+        """Return a plan's display name; "" if it has none, or was deleted."""
+        plan = self._current().get(code)
+        return "" if plan is None else plan.name
+
+    def is_seats(self, feature: str) -> bool:
+        """Return whether a feature stands for seats: some plan gives exactly 1 of it for each seat."""
+        allowances = (plan.features.get(feature) for plan in self._current().values())
+        return any(one is not None and one.per_seat and one.amount == 1 for one in allowances)

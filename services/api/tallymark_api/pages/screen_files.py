@@ -1,4 +1,4 @@
-"""Serves the static files of the screens, the web UI, which uses only the routes of this API.
+"""Serves the static files of the screens and of the usage component, which use only the routes of this API.
 
 The content security policy lets browsers load resources only from this server, and blocks markup injected through text. Only the
 customer's page can be framed by other sites, and only if the operator allows it.
@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from graphlib import TopologicalSorter
 from importlib import resources
 from pathlib import Path
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError
 
+COMPONENT_PATH: Final = "/tallymark-usage.js"  # any site may load it
 _SECURITY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'; frame-ancestors "
@@ -51,11 +53,12 @@ def screen_files(
         file.name: file.read_bytes() for file in folder.iterdir() if file.name.rpartition(".")[2] in _TYPES
     }
     brand = [
-        f".customer {{ --bar: {color}; }}" if color else "",
+        f":root {{ --tallymark-accent: {color}; }}" if color else "",
         '.logo { content: url("/screens/logo"); display: block; }' if logo else "",
     ]
-    contents["style.css"] += "\n".join(brand).encode()
+    contents["customer.css"] += "\n".join(brand).encode()
     found = {"/screens/logo": (*_picture(Path(logo)), _SECURITY + "'none'")} if logo else {}
+    found[COMPONENT_PATH] = (_TYPES["js"], _component(), _SECURITY + "'none'")
     for name, content in contents.items():
         is_framed = name == "customer.html" and frames
         security = _SECURITY + (" ".join(frames) if is_framed else "'none'")
@@ -65,6 +68,17 @@ def screen_files(
             )
         found[_PATHS.get(name, f"/screens/{name}")] = (_TYPES[name.rpartition(".")[2]], content, security)
     return found
+
+
+def _component() -> bytes:
+    """Return the modules of the usage component as one script, each behind the modules that it imports.
+
+    A page then needs one request, and never mixes the modules of two releases.
+    """
+    folder = resources.files("tallymark_api").joinpath("component")
+    modules = {file.name: file.read_bytes() for file in folder.iterdir() if file.name.endswith(".js")}
+    imports = {name: [*map(bytes.decode, _IMPORT.findall(modules[name]))] for name in sorted(modules)}
+    return b"\n".join(_IMPORT.sub(b"", modules[name]) for name in TopologicalSorter(imports).static_order())
 
 
 def _picture(path: Path) -> tuple[str, bytes]:

@@ -1,4 +1,4 @@
-"""Caches the coordinator's metrics and features, which are needed to convert values from and to units."""
+"""Caches the coordinator's metrics, features and plans, which are needed to convert values to units and to show names."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import msgspec
 
 from tallymark import Feature, MetricSchema
 from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog, UnitsCatalog
+from tallymark_runtime.catalogs.plans import PlanCatalog
 from tallymark_runtime.coordinator import Coordinator
 
 
@@ -19,6 +20,7 @@ class MetricCache:
         self._units = UnitsCatalog(coordinator)
         self._sources = SourceCatalog(coordinator)
         self._features = FeatureCatalog(coordinator)
+        self.plans = PlanCatalog(coordinator)
 
     async def start(self) -> None:
         """Begin to follow."""
@@ -26,6 +28,7 @@ class MetricCache:
         await self._units.start()
         await self._sources.start()
         await self._features.start()
+        await self.plans.start()
 
     async def close(self) -> None:
         """Stop following."""
@@ -33,6 +36,7 @@ class MetricCache:
         await self._units.close()
         await self._sources.close()
         await self._features.close()
+        await self.plans.close()
 
     def has(self, code: str) -> bool:
         """Return whether there is a metric, as far as this process knows."""
@@ -61,10 +65,15 @@ class MetricCache:
             await self._features.catch_up()
         return self._features.drawn_on_by(metric)
 
-    def unit_name(self, feature: str) -> str | None:
+    def known_feature(self, code: str) -> Feature | None:
+        """Return a feature, as far as this process knows."""
+        record = self._features.get(code)
+        return None if record is None else record.feature
+
+    def unit_name(self, code: str) -> str | None:
         """Return the name of a feature's unit, as far as this process knows."""
-        record = self._features.get(feature)
-        return None if record is None or record.feature.unit is None else record.feature.unit.name
+        feature = self.known_feature(code)
+        return None if feature is None or feature.unit is None else feature.unit.name
 
     async def counting(self, kind: str, *, is_caught_up: bool = False) -> list[MetricSchema]:
         """Return the metrics that count events of a type. Without any the coordinator is asked, unless the caller has just caught up.

@@ -86,14 +86,14 @@ async def get_entitlement(context: ApiContext, call: Call) -> Answer:
     params: OwnEntitlementParams = call.params
     account, decimals = named_account(call), await decimals_of(context, params.feature)
     found = await context.client.entitlement(account, params.feature, timeout=limits.CALL_SECONDS)
-    name = params.account or _own_name(call)
+    name = params.account or own_name(call)
     return Answer(200, entitlement_document(context, name, params.feature, found, decimals))
 
 
 async def list_entitlements(context: ApiContext, call: Call) -> Answer:
     """Return what an account may use of every feature."""
     found = await context.client.entitlements(named_account(call), timeout=limits.CALL_SECONDS)
-    name = call.params.account or _own_name(call)
+    name = call.params.account or own_name(call)
     decimals = await decimals_by_feature(
         context, [code for code in found if covers_feature(call.grants, code)]
     )
@@ -146,7 +146,7 @@ def _estimate_document(found: Estimate, decimals: int | None) -> EstimateDocumen
     )
 
 
-def _own_name(call: Call) -> str:
+def own_name(call: Call) -> str:
     """Return the account of a customer token, as its holder knows it."""
     [(number, name)] = (call.grants.accounts or {}).items()
     return name or str(number)

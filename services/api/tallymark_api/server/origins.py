@@ -12,6 +12,7 @@ from tallymark_api.server.request import Request
 from tallymark_documents.problems import problem
 from tallymark_protocol.values.keys import TOKEN_PREFIX
 
+_VIEW_PATH: Final = "/v1/customer-view"  # the route of the usage component
 _FOREIGN_SITES: Final = frozenset({"cross-site", "same-site"})
 _LOCAL_NAMES: Final = frozenset({"localhost"})
 _PREFLIGHT: Final = {
@@ -43,6 +44,8 @@ class Origins(NamedTuple):
         Raises:
             ProblemError: the request names another host, or comes from a page that may not make it.
         """
+        if request.method == "OPTIONS" and (shown := headers_of_refusal(request)):
+            return shown | _PREFLIGHT  # the request itself is checked
         host = self.checked_host(request, "A proxy must pass the client's Host header on")
         origin = request.headers.get("Origin")
         if origin is not None and origin in self.sites:
@@ -69,6 +72,15 @@ class Origins(NamedTuple):
             "pass the client's Host header on, and add the name to the setting api_hosts"
         )
         raise problem(403, "foreign_origin", text)
+
+
+def headers_of_refusal(request: Request) -> dict[str, str]:
+    """Return the headers that let any page read why `Origins` has refused a request of the usage component.
+
+    Without them, a browser reports a site that is missing from `api_origins` like a server that is down.
+    """
+    is_component = request.raw_path == _VIEW_PATH and "Origin" in request.headers
+    return {"Access-Control-Allow-Origin": "*"} if is_component else {}
 
 
 @functools.lru_cache(maxsize=256)  # a client says the same in every request

@@ -1,0 +1,133 @@
+// The upper part of the usage component: the account's plans, what it has used of each feature, and its caps.
+
+import { badge, facts, h, percent } from "./nodes.js";
+
+const NEARLY = 0.8; // the used share from which a bar warns
+
+/** Returns a bar of amounts side by side. `isOpen`: usage may go on. Screen readers skip the bar, since the text has its figures. */
+function meter({ used, over = 0, held = 0, left, isOpen = false }) {
+  const parts = [used, over, held].map(Number);
+  const whole = parts.reduce((sum, part) => sum + part, Number(left)) || 1;
+  const taken = 1 - Number(left) / whole;
+  let start = 0;
+  const tone = taken < NEARLY || (isOpen && parts[1] > 0) ? "" : taken < 1 || isOpen ? "nearly" : "full";
+  return h("svg", { class: `meter ${tone}`, "aria-hidden": "true" },
+    ["used", "over", "held"].map((name, index) => {
+      const x = start;
+      start += parts[index] / whole;
+      return h("rect", { class: name, x: percent(x), width: percent(start - x), height: "100%" });
+    }));
+}
+
+function changeOf(words, { plan, kind, quantity, next }) {
+  const values = { date: words.date(next.at), plan: words.name("plan", next.plan), count: next.quantity, seats: words.say("seats", { count: next.quantity }) };
+  if (next.plan !== plan) return words.say(kind === "base" && next.quantity > 1 ? "changesWithSeats" : "changes", values);
+  return next.quantity !== quantity && words.say(kind === "base" ? "changesSeats" : "changesQuantity", values);
+}
+
+/** Returns the seats of a subscription, and its next dates. */
+function planFacts(words, subscription) {
+  const { kind, state, quantity, term, started_at: start, trial_ends_at: trialEnd, term_ends_at: termEnd, ends_at: end, next } = subscription;
+  const dated = (key, instant) => instant && words.say(key, { date: words.date(instant) });
+  const ending = (key, instant) => instant && words.say(key, { date: words.lastDay(instant) });
+  const change = next?.plan && changeOf(words, subscription);
+  const pause = next && !next.plan && next.at !== end && next.at;
+  return facts(
+    quantity > 1 && words.say(kind === "base" ? "seats" : "quantity", { count: quantity }),
+    term === "year" && words.say("yearly"),
+    state === "scheduled" && dated("starts", start),
+    state === "trial" && ending("trialEnds", trialEnd),
+    state === "paused" && next?.plan && dated("resumes", next.at),
+    state === "active" && !change && !pause && !end && dated("renews", termEnd),
+    dated("pauses", pause),
+    change,
+    end !== trialEnd && !(change && next.at === end) && ending("ends", end));
+}
+
+/** Returns the card with the account's plans, and the link to upgrade. */
+export function plansOf(words, { subscriptions }, upgradeUrl) {
+  const link = upgradeUrl && h("a", { class: "button", part: "upgrade", href: upgradeUrl }, words.say("upgrade"));
+  if (!subscriptions.length) return link && h("p", { class: "end" }, link);
+  return h("section", { class: "card", part: "card" }, subscriptions.map((one, index) => h("div", { class: index ? "row plan" : "row plan first" },
+    h("div", {},
+      !index && h("h2", { class: "soft" }, words.say("plan")),
+      h("p", { class: "title" }, h("strong", {}, words.name("plan", one.plan)),
+        one.kind === "add_on" && badge(words.say("addOn")), ["trial", "paused"].includes(one.state) && badge(words.say(one.state), "warn")),
+      planFacts(words, one)),
+    !index && link)));
+}
+
+/** Returns one count of a cap: the account's, or that of a member. */
+function capCount(words, unit, name, { amount, used, held, left, resets_at: reset }, details) {
+  const values = { used: words.bare(used, unit), amount: amount !== null && words.bare(amount, unit) };
+  return h("div", { class: "count" },
+    h("div", { class: "split" }, name, h("span", { class: "soft" }, words.say(amount === null ? "used" : "countOf", values))),
+    amount !== null && meter({ used, held, left }),
+    facts(details, Number(held) > 0 && words.say("reserved", { amount: words.amount(held, unit) }),
+      reset && (details || left !== null && !Number(left)) && words.say("resets", { date: words.moment(reset) })));
+}
+
+function capOf(words, unit, state) {
+  const { cap, source, expires_at: end, values, value_count: count } = state;
+  const [name, terms] = [words.replacement("cap", cap.code) ?? cap.name, words.cap(cap, unit)];
+  const title = h("span", { class: "title" }, name || terms, source === "customer" && badge(words.say("capOwn")));
+  const details = [name && terms, end && words.say("capUntil", { date: words.moment(end, words.lastDay(end)) })];
+  if (!cap.per) return capCount(words, unit, title, state, details);
+  const others = Number(state.used) + Number(state.held) > 0 && capCount(words, unit, h("em", {}, words.say("capOthers", { property: words.property(cap.per) })), state);
+  return h("div", { class: "count" }, title, facts(details),
+    (values.length > 0 || others) && h("div", { class: "members" }, values.map((one) => capCount(words, unit, h("span", {}, one.value), one)), others),
+    count > values.length && facts(words.say("capMore", { count: count - values.length })));
+}
+
+function estimateOf(words, { estimate, unit, allowed }, zone) {
+  if (!estimate || !allowed) return null;
+  const { runs_out_at: runsOut, month_total: total, month_ends_at: monthEnd } = estimate;
+  const text = runsOut
+    ? words.say("runsOut", { date: words.date(runsOut, zone) })
+    : words.say("monthTotal", { amount: words.roughly(total, unit), date: words.lastDay(monthEnd, zone) });
+  return h("p", { class: "estimate" }, badge(words.say("estimate"), runsOut ? "warn" : ""), " ", text);
+}
+
+/** Returns the row of a feature that usage draws on. */
+function allowanceOf(words, { entitlement, caps, time_zone: zone }) {
+  const { feature, unit, allowed, amount, total_used: total, used, left, held, overage, limit, max_overage: most, rolled_over: rolled, resets_at: reset } = entitlement;
+  const some = (key, value) => Number(value) > 0 && words.say(key, { amount: words.amount(value, unit) });
+  const isLimited = Number(amount) > 0;
+  const isMissing = amount !== null && !isLimited && !allowed;
+  const figure = isLimited
+    ? words.say("usedOf", { used: words.bare(total, unit), amount: words.amount(amount, unit) })
+    : words.say("used", { used: words.amount(total, unit) });
+  const rest = amount === null ? words.say("unlimited") : isMissing ? words.say("notIncluded") : isLimited && words.say("left", { amount: words.bare(left, unit) });
+  return h("div", { class: "row allowance" },
+    h("div", {},
+      h("h2", { class: "title" }, words.name("feature", feature), !allowed && !isMissing && badge(words.say("limitReached"), "bad")),
+      facts(reset && words.say("resets", { date: words.moment(reset, words.date(reset, zone)) }))),
+    h("div", {},
+      h("p", { class: "split" }, h("strong", {}, figure),
+        h("span", { class: "soft" }, (Number(left) > 0 || !Number(overage)) && rest, " ", Number(overage) > 0 && badge(some("over", overage), "warn"))),
+      isLimited && meter({ used, over: overage, held, left, isOpen: allowed }),
+      facts(some("rolledOver", rolled), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
+      estimateOf(words, entitlement, zone),
+      caps.length > 0 && h("div", { class: "caps" }, caps.map((state) => capOf(words, unit, state)))));
+}
+
+/** Returns the row of a feature without draws: a switch, or a number such as seats. Only the application knows how many are taken. */
+function fixedOf(words, { entitlement: { feature, unit, allowed, amount }, kind }, count) {
+  const title = h("h2", { class: "title" }, words.name("feature", feature));
+  if (kind === "switch" && count === null) return h("div", { class: "row allowance short" }, title, h("p", {}, badge(words.say(allowed ? "on" : "off"), allowed ? "good" : "off")));
+  const whole = amount !== null && (kind === "seats" ? words.say("seats", { count: amount }) : words.amount(amount, unit));
+  const isCounted = count !== null && Number(amount) > 0;
+  let figure = kind === "seats" ? whole : words.say("upTo", { amount: whole });
+  if (isCounted) figure = words.say("countOf", { used: words.bare(count, unit), amount: whole });
+  else if (!Number(amount)) figure = words.say(amount === null ? "unlimited" : "notIncluded");
+  return h("div", { class: count === null ? "row allowance short" : "row allowance" }, title, h("div", {},
+    h("p", { class: "split" }, h("strong", {}, figure), !isCounted && count !== null && h("span", { class: "soft" }, words.say("used", { used: words.amount(count, unit) }))),
+    isCounted && meter({ used: count, left: Math.max(0, amount - count) })));
+}
+
+/** Returns the card with the features. `counts` has the page's own counts, by the feature's code. */
+export function featuresOf(words, { features }, counts) {
+  const countOf = ({ entitlement: { feature }, count }) => (Object.hasOwn(counts, feature) ? String(counts[feature]) : count);
+  return features.length > 0 && h("section", { class: "card", part: "card" },
+    features.map((one) => (one.kind === "usage" ? allowanceOf(words, one) : fixedOf(words, one, countOf(one)))));
+}
