@@ -56,6 +56,7 @@ func TestCapsRefuseTakesAndReservations(t *testing.T) {
 	lifted, end := billing.Cap{Code: "member", Amount: billing.Unlimited, Every: "day"}, time.Now().UTC().Truncate(time.Second).Add(time.Hour)
 	caps, err = client.Caps.Set(ctx, billing.SetCapRequest{Account: account, Feature: "go_ai", Cap: lifted, ExpiresAt: end})
 	must(t, err)
+	lifted.Name = member.Name // a cap has the name of the cap that it replaces
 	equal(t, []any{caps[0].Cap, caps[0].ExpiresAt, caps[0].Left}, []any{lifted, end, ""})
 	caps, err = client.Caps.Remove(ctx, billing.RemoveCapRequest{Account: account, Feature: "go_ai", Code: "member", Temporary: true})
 	must(t, err)

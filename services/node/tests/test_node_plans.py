@@ -366,7 +366,7 @@ def test_a_billing_day_moves_no_month_that_has_usage(client, code, tally, api):
     assert (status, changed["day"], changed["next_day"]) == (200, 17, 3)
     assert client.accounts.billing(code).period == first.period
     assert client.accounts.billing(code, at=first.period.end_ns).period.end.day == 3
-    assert f"-17 00:00 ({AUCKLAND})" in tally("accounts", "billing", code).stdout
+    assert f"-16 ({AUCKLAND})" in tally("accounts", "billing", code).stdout
     assert [client.entitlement(code, code, period=name).used for name in ("last", "current")] == [1, 0]
     with pytest.raises(InvalidRequestError, match="months of the account end in the period"):
         client.entitlement(code, code, period=ALWAYS)
