@@ -34,6 +34,7 @@ Base = Callable[[int], Period]  # returns the period that has an instant
 MARGIN_NS: Final = 3 * DAY_NS  # more than the clocks of any two zones differ
 _AHEAD_NS: Final = 70 * DAY_NS  # months that begin so long after the present are never listed
 _IRREGULAR_NS: Final = 35 * DAY_NS  # from so long after its start on, a billing's months are its anchor's
+_FOUND_MAX: Final = 6  # months that an account remembers: enough for a recount of its open months
 _MONTHLY: Final = frozenset({PeriodType.FIXED_30_DAYS, PeriodType.CALENDAR})
 
 
@@ -60,6 +61,7 @@ class AccountMonths:
     def __init__(self, billings: Sequence[Billing] = ()) -> None:
         self.billings = billings
         self._starts = [billing.from_ns for billing in billings]
+        self._found: tuple[Period, ...] = ()  # the last results of `month_at` that no base has a part in
 
     def billing_at(self, time_ns: int) -> Billing | None:
         """Return the billing that holds at an instant; None before the first one."""
@@ -68,14 +70,19 @@ class AccountMonths:
 
     def month_at(self, time_ns: int, base: Base) -> Period:
         """Return the month that has an instant."""
+        for month in self._found:
+            if month.start_ns <= time_ns < month.end_ns:
+                return month
         number = bisect_right(self._starts, time_ns) - 1
         if number < 0:
             return self.before_billings(base(time_ns))
         month = self._whole_month(number, time_ns)
-        return Period(
+        month = Period(
             max(month.start_ns, self._starts[number]),
             min([month.end_ns, *self._starts[number + 1 : number + 2]]),
         )
+        self._found = month, *self._found[: _FOUND_MAX - 1]
+        return month
 
     def whole_month_at(self, time_ns: int, base: Base) -> Period:
         """Return the month that has an instant, as it would be if no billing began or ended within it."""

@@ -59,6 +59,7 @@ class Billings:
         self._zone_tables = _NO_ZONES  # `zone_starts` and `zones` of the core
         self._found = np.empty(8, np.int64)  # what the core writes about one account
         self._accounts = 0, np.zeros(0, np.uint64)  # a number of rows, and `accounts` of these
+        self._last: tuple[int, AccountMonths] | None = None  # of `months_of`, which a replay calls many times
         # From the first row on:
         self._rows: Arena
         self._cache: Arena
@@ -97,11 +98,14 @@ class Billings:
 
     def months_of(self, account: int) -> AccountMonths:
         """Return an account's months."""
+        if self._last is not None and self._last[0] == account:
+            return self._last[1]
         rows = self.rows_of(account)
         if not rows:
             return NO_BILLINGS
         own = self._rows.array[rows[0] : rows[0] + 1] if len(rows) == 1 else self._rows.array[rows]
-        return _months_of(own, self._zones, self._upgraded_ns)
+        self._last = account, _months_of(own, self._zones, self._upgraded_ns)
+        return self._last[1]
 
     def snapshot(self, account: int | None = None) -> Callable[[int], AccountMonths]:
         """Return `months_of` as it is now, for a thread; of one account, or of all."""
@@ -123,7 +127,7 @@ class Billings:
     def use_rules(self, rules: LogRules) -> None:
         """Go by the log's rules, which say from when on the rows of earlier records have cells."""
         if self._upgraded_ns != rules.bills_ns:
-            self._upgraded_ns = rules.bills_ns
+            self._upgraded_ns, self._last = rules.bills_ns, None
             if self.native is not None:
                 self._renew_native()
 
@@ -174,7 +178,7 @@ class Billings:
         self._rows.ensure(end)
         self._cache.ensure(end)
         self._cache.array[self.count : end] = 0
-        self._rows.array[self.count : end] = rows
+        self._rows.array[self.count : end], self._last = rows, None
         while self.count < end:
             self._index.make_room()
             self._renew_native()
@@ -208,7 +212,7 @@ class Billings:
         kept = self._below(applied)
         if kept < self.count:
             core.unindex_billings(self.native, kept, self.count)
-            self.count, self._accounts = kept, (0, np.zeros(0, np.uint64))
+            self.count, self._accounts, self._last = kept, (0, np.zeros(0, np.uint64)), None
         self._zones = [(offset, zone) for offset, zone in self._zones if offset < applied]
         self._zone_tables = _NO_ZONES
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tallymark_protocol.definitions.features import EVERY_PLAN
+from tallymark_protocol.definitions.features import EVERY_PLAN, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.ledger.account_grants import Counter, Source
 from tallymark_store.ledger.rules.draw_order import Offer, Rank, Tranche, seniorities, shares_of, tranches_of
@@ -39,10 +39,16 @@ class Offers:
 
     def draw(self, windows: Sequence[Drawable], time_ns: int, cost: int) -> list[tuple[Source, int]]:
         """Use some windows up, by the terms of an instant. Return how much of the cost each grant has covered."""
+        if len(windows) == 1:  # there is no order to find
+            ((source, counter),) = windows
+            amount = source.amount_in(counter, time_ns)
+            share = cost if amount == UNLIMITED else min(cost, max(amount - counter.used, 0))
+            counter.used += share
+            return [(source, share)]
         offers = []
         for source, counter in windows:
             rank = self.rank(source, counter, time_ns)
-            if len(windows) > 1 and source.plan is not None and counter.start_ns >= self._terms_ns:
+            if source.plan is not None and counter.start_ns >= self._terms_ns:
                 tranches = self.tranches(
                     source.plan, Period(counter.start_ns, counter.end_ns), counter.carried, time_ns
                 )

@@ -9,7 +9,6 @@ A replay begins at a starting point, and makes another one at the end of each mo
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter as Sums
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -264,21 +263,26 @@ class Replayer:
         period: Period,
         reserved: Sequence[tuple[Source, int]],
     ) -> None:
-        time_ns, sources, over, withheld = rows[0].start_ns, self._ledger.sources, 0, 0
-        costs: Sums[bool] = Sums()  # by whether the account's months have the events
+        time_ns, over, withheld = rows[0].start_ns, 0, 0
+        costs: dict[bool, int] = {}  # by whether the account's months have the events
         for row in rows:
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
-                costs[row.source != BEFORE_BOOKS] += row.cost
+                is_in_month = row.source != BEFORE_BOOKS
+                costs[is_in_month] = costs.get(is_in_month, 0) + row.cost
         if costs and time_ns >= self.terms.applies_ns:
             in_force = self.terms.in_force(time_ns)
-            if costs[False]:
+            if costs.get(False):
                 self._use(in_force, time_ns, costs[False], MonthSums(0, *[int128.MAX] * 4))
-            if costs[True]:
+            if costs.get(True):
                 month = self._months.setdefault(period.start_ns, MonthSums(period.end_ns))
                 over = self._use(in_force, time_ns, costs[True], month, reserved)
                 if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
                     withheld = over
-        kept: list[UsageRow] = []
+        self._keep_rows(rows, interval, over, withheld)
+
+    def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
+        """Note the rows that an interval has after the replay, and the change of its overage."""
+        sources, kept = self._ledger.sources, list[UsageRow]()
         unmeasured_count = len(self._unmeasured)
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED

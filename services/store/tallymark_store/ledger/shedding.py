@@ -94,11 +94,13 @@ def months_to_load(terms: AccountGrants, changed: Period) -> range:
 
 def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: int = 0) -> Iterator[Reach]:
     """Yield ever longer reaches that cover a range of time, and at first some records beyond. The last one rejoins nothing."""
-    shed = terms.shed
+    shed, read = terms.shed, dict[int, EndedMonth | None]()
 
     def records_from(first: int) -> Iterator[tuple[int, EndedMonth]]:
         for month in range(max(first, shed.first_month), shed.point.month + 1):
-            if (record := ended.record(terms.account, terms.place, month)) is not None:
+            if month not in read:
+                read[month] = ended.record(terms.account, terms.place, month)
+            if (record := read[month]) is not None:
                 yield month, record
 
     start = shed.point

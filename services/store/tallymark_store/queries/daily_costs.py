@@ -109,7 +109,12 @@ class DailyCosts:
             starts = fold.schemas.day_of(slot.number, times.start_ns)[0], times.end_ns
             merged = merged_days(fold, account, slot.number, starts, None, dimensions, per_day=True)
             is_exact &= self._has_all_costs(slot, merged, starts[0])
-            for group, day_ns, amount in self._rows(slot, merged, dimensions):
+            rows, last = self._rows(slot, merged, dimensions), slot.rates[-1]
+            if not (keys or spans or by_value) and last.since_ns <= starts[0] and last.place == self._place:
+                rate = slot.sign * (last.draw.rate if last.draw else 0)  # most metrics have one rate
+                by_value[""] = {day_ns: rate * amount for _, day_ns, amount in rows}
+                continue
+            for group, day_ns, amount in rows:
                 if spans is not None and not bisect_right(spans, day_ns) % 2:
                     continue
                 draw = self._draw_at(slot, day_ns)
@@ -134,7 +139,9 @@ class DailyCosts:
         days, counts, lows, highs = columns
         amounts = counts
         if slot.usage.has_values:
-            amounts = [max(high << 64 | low & _WORD, 0) for low, high in zip(lows, highs, strict=True)]
+            amounts = [
+                0 if high < 0 else high << 64 | low & _WORD for low, high in zip(lows, highs, strict=True)
+            ]
         groups = (
             self._fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions) if dimensions else None
         )

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from operator import attrgetter
 
 from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import CapExcess, GapKind, Replayed, ReplayedMonth, WhatIfEffect, WhatIfRow
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.deleted_months import first_kept_ns
 from tallymark_store.calls.what_if.caps import CapReplay, new_caps
 from tallymark_store.calls.what_if.days import AccountDays
 from tallymark_store.calls.what_if.drafts import Draft
-from tallymark_store.calls.what_if.outcomes import Outcome, outcome_of
+from tallymark_store.calls.what_if.outcomes import Drawn, Outcome, outcome_of
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.rules.phases import started_ns
@@ -45,7 +46,8 @@ class AccountComparison:
             del self._months[0]
             self.gaps.add(("months", ""))
         self.times = Period(max(self._months[0].start_ns, 0) if self._months else now_ns + 1, now_ns + 1)
-        self._actual = self._outcome(ledger, None, gives_up=True) if self._months else None
+        self._actual: Outcome | None = None
+        self._is_within_feature = beginning.append_ns <= self.times.start_ns
 
     def drafted(self) -> Ledger:
         """Return the ledger in which the account has the draft."""
@@ -59,15 +61,17 @@ class AccountComparison:
 
     def rows(self, costs: DailyCosts, measured: Sequence[UsageRow] | None = None) -> list[WhatIfRow] | None:
         """Return the account's row, unless the draft doesn't concern the account. None: its usage has to be measured."""
-        if (actual := self._actual) is None:
+        if not self._months:
             return []
         drafted = self.drafted()
-        if (what_if := self._outcome(drafted, measured, gives_up=measured is not None)) is None:
-            return None
+        what_if = self._outcome(drafted, measured, gives_up=measured is not None)
         subscription = self._draft.subscription(self._account, self._now_ns)
-        if subscription is None and not (what_if.intervals and (what_if.has_default or actual.has_default)):
+        if subscription is None and what_if is not None and not (what_if.intervals and what_if.has_default):
             self.gaps.clear()
             return []
+        self._actual = actual = self._actual or self._actual_outcome(what_if)
+        if what_if is None:
+            return None
         from_ns = self.times.start_ns
         if subscription is not None:
             timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
@@ -79,6 +83,16 @@ class AccountComparison:
         days = AccountDays(costs, self._account, self.times.end_ns)
         both = self._replayed(actual, days), self._replayed(what_if, days)
         return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *both, caps)]
+
+    def _actual_outcome(self, what_if: Outcome | None) -> Outcome:
+        """Return what has happened. Without overage that takes no replay: the grants have covered all of the same usage."""
+        if what_if is None or what_if.had_overage or not self._is_within_feature:
+            found = self._outcome(self._ledger, None, gives_up=True)
+            assert found is not None, "nothing is measured"
+            return found
+        left = self._ledger.standing(self._account, self._place, self._now_ns, self._now_ns).left
+        intervals = [Drawn(*one[:3], 0, 0) for one in what_if.intervals]
+        return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
 
     def _caps(self, drafted: Ledger, costs: DailyCosts, times: Period, what_if: Outcome) -> list[CapExcess]:
         if not self._draft.has_caps or not what_if.intervals:
@@ -119,7 +133,7 @@ def _effect(actual: Outcome, what_if: Outcome, caps: Sequence[CapExcess]) -> Wha
     """Compare by the usage that is refused, then by the overage, and then by whether anything is left now."""
     before, after = (
         (sum(one.beyond_limit for one in intervals), sum(one.over for one in intervals), left == 0)
-        for intervals, left, _ in (actual, what_if)
+        for intervals, left, *_ in (actual, what_if)
     )
     if caps or after > before:
         return "worse"

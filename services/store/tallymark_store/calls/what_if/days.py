@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, date_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
 from tallymark_store.calls.what_if.outcomes import Drawn
-from tallymark_store.queries.daily_costs import Costs, DailyCosts
+from tallymark_store.queries.daily_costs import Costs, DailyCosts, Days
 
 
 def day_number(time_ns: int, zone: ZoneTable) -> int:
@@ -36,19 +36,19 @@ class AccountDays:
             return first_day
         days = self._days(Period(first_ns, last_ns + 1))
         before = cost - amount  # what the days have before that amount
-        if sum(one for _, one in days) != cost:
+        if sum(days.values()) != cost:
             # The first or the last day has usage of another interval. The present ends both the days and the intervals.
             days = self._days(Period(first_ns, self._end_ns))
             later = sum(one.cost for one in intervals[position + 1 :])
-            before = sum(one for _, one in days) - later - amount
-        for day_ns, day_cost in days:
+            before = sum(days.values()) - later - amount
+        for day_ns, day_cost in sorted(days.items()):
             before -= day_cost
             if before < 0:
                 return min(max(day_number(day_ns, self._zone), first_day), last_day)
         return last_day
 
-    def _days(self, times: Period) -> list[tuple[int, int]]:
+    def _days(self, times: Period) -> Days:
         if times not in self._read:
             self._read[times] = self._costs.of(self._account, times)
         self.are_exact &= self._read[times].is_exact
-        return sorted(self._read[times].days.items())
+        return self._read[times].days

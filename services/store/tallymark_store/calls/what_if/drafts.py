@@ -17,7 +17,7 @@ from tallymark_protocol.definitions.plans import PlanRecord, default_plan_of
 from tallymark_protocol.messages import WhatIfStep
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.rules.facts import Fact, Migration, Start
-from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, phase_at
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
 from tallymark_store.ledger.subscription_changes import Schedule
 from tallymark_store.ledger.subscriptions import version_of
 
@@ -73,12 +73,22 @@ class Draft:
             ledger.versions = ledger.versions.with_default(place, from_ns, record)
             ledger.features = [*ledger.features[:place], record, *ledger.features[place + 1 :]]
         if (found := self.subscription(account, now_ns)) is not None:
-            schedule = _DraftSchedule(ledger, account, self._plans, now_ns)
-            timelines = dict(ledger.subscriptions.of(account))
-            for change in schedule.changes({found[0]: schedule.migration(found[0], self._code, from_ns)}):
-                timelines[change.group] = change.applied_to(timelines[change.group])
+            timelines = self._timelines(ledger, account, found[0], from_ns, now_ns)
             ledger.subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)
         return ledger
+
+    def _timelines(self, ledger: Ledger, account: int, group: str, from_ns: int, now_ns: int) -> Timelines:
+        timelines = dict(ledger.subscriptions.of(account))
+        last = timelines[group][-1]
+        is_plain = len(timelines) == 1 and last.paid is last and not (last.prorated or last.trial_ends_ns)
+        if is_plain and last.start_ns < from_ns and last.term == self._version.record.plan.term == "month":
+            # Nothing has happened since, as for most accounts, so a derivation would only add this phase.
+            added = replace(last, number=last.number + 1, start_ns=from_ns, version=_VERSION, restarts=False)
+            return {group: [*timelines[group], added]}
+        schedule = _DraftSchedule(ledger, account, self._plans, now_ns)
+        for change in schedule.changes({group: schedule.migration(group, self._code, from_ns)}):
+            timelines[change.group] = change.applied_to(timelines[change.group])
+        return timelines
 
 
 class _DraftSchedule(Schedule):

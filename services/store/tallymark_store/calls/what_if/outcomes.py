@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.definitions.features import UNLIMITED, replaces_default
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger import Ledger
@@ -34,7 +34,10 @@ class Outcome(NamedTuple):
 
     intervals: list[Drawn]  # in the order of time
     left: int | None  # at the end; None: unlimited
-    has_default: bool  # whether the default allowance was in force for some usage, or is at the end
+    has_default: (
+        bool  # whether no grant has replaced the default allowance for some usage, or does at the end
+    )
+    had_overage: bool  # whether the stored rows have overage, which the real grants have left
 
 
 def outcome_of(
@@ -69,8 +72,10 @@ class _OutcomeReplayer(Replayer):
         super().__init__(ledger, account, place, gives_up=True)
         self._times = times
         self._intervals: list[Drawn] = []
-        self._last_ns = 0  # of the interval that is being replayed
-        self.spans_change = self._has_default = False
+        self._drawn: tuple[int, int, int] | None = (
+            None  # the last fields of the interval that is being replayed
+        )
+        self.spans_change = self._has_default = self._had_overage = False
 
     def run(self, ended: EndedMonths, measured: Sequence[UsageRow] | None) -> Outcome:
         terms, from_ns, end_ns = self.terms, self._times.start_ns, self._times.end_ns
@@ -80,8 +85,8 @@ class _OutcomeReplayer(Replayer):
             rows = [*(row for row in rows if row.start_ns < from_ns), *sorted(measured)]
         self._replay(rows).draw_until(end_ns - 1)
         in_force = terms.in_force(end_ns - 1)
-        has_default = self._has_default or any(one.offset == DEFAULT for one in in_force)
-        return Outcome(self._intervals, self._left(in_force, end_ns - 1), has_default)
+        has_default = self._has_default or _leaves_default(in_force)
+        return Outcome(self._intervals, self._left(in_force, end_ns - 1), has_default, self._had_overage)
 
     def _left(self, in_force: list[Source], now_ns: int) -> int | None:
         left = 0
@@ -92,19 +97,17 @@ class _OutcomeReplayer(Replayer):
             left += max(amount - counter.used, 0)
         return min(left, limits.VALUE_MAX)
 
-    def _replay_interval(
-        self,
-        rows: Sequence[UsageRow],
-        interval: Period,
-        period: Period,
-        reserved: Sequence[tuple[Source, int]],
-    ) -> None:
-        self._last_ns = max(row.last_ns for row in rows)
-        if self._last_ns >= self._times.start_ns:
-            self.spans_change |= any(
-                row.source == UNMEASURED or (row.cost and row.last_ns >= interval.end_ns) for row in rows
-            )
-        super()._replay_interval(rows, interval, period, reserved)
+    def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, _over: int, _withheld: int) -> None:
+        """Note what the rows say of the interval that was just drawn. No row is kept."""
+        last_ns = max(row.last_ns for row in rows)
+        if last_ns < self._times.start_ns:
+            return
+        for row in rows:
+            self.spans_change |= row.source == UNMEASURED or bool(row.cost and row.last_ns >= interval.end_ns)
+            self._had_overage |= bool(row.over)
+        if self._drawn is not None:
+            self._intervals.append(Drawn(rows[0].start_ns, last_ns, *self._drawn))
+        self._drawn = None
 
     def _use(
         self,
@@ -117,8 +120,8 @@ class _OutcomeReplayer(Replayer):
         over = super()._use(sources, time_ns, cost, month, reserved)
         if time_ns >= self._times.start_ns and cost > 0:
             beyond_limit = self._beyond_limit(sources, time_ns, over) if over else 0
-            self._intervals.append(Drawn(time_ns, self._last_ns, cost, over, beyond_limit))
-            self._has_default |= bool(sources) and sources[-1].offset == DEFAULT
+            self._drawn = cost, over, beyond_limit
+            self._has_default |= _leaves_default(sources)
         return over
 
     def _beyond_limit(self, sources: list[Source], time_ns: int, over: int) -> int:
@@ -128,3 +131,11 @@ class _OutcomeReplayer(Replayer):
             return 0
         beyond = sum(self.terms.counter(source, time_ns).beyond for source in sources)
         return min(over, max(beyond - sum(maxima), 0)) if sum(maxima) else over
+
+
+def _leaves_default(in_force: list[Source]) -> bool:
+    return (
+        not in_force
+        or in_force[-1].offset == DEFAULT
+        or not any(replaces_default(one.every) for one in in_force)
+    )
