@@ -38,7 +38,7 @@ export function whatIfForm(features, plan) {
     await result.firstChild.filled;
     result.scrollIntoView({ block: "start" });
   }, h("p", { class: "soft" }, "Edit the allowances to see who would have been over or refused. Nothing is changed."), allowances.fields,
-  input("months", "Replay", { options: MONTHS, value: "3" }));
+  input("months", "Months", { options: MONTHS, value: "3" }));
   made.addEventListener("input", () => result.replaceChildren());
   return [made, result];
 }

@@ -28,11 +28,11 @@ function picture({ actual, what_if: whatIf }) {
   return h("figure", {},
     h("figcaption", {}, h("strong", {}, "Accounts over their allowance"), h("span", { class: "actual" }, "what happened"), h("span", { class: "tried" }, "under this plan")),
     h("div", { class: "months", role: "img", tabindex: months.length > 4 && "0", "aria-label": label },
-      months.map(([name, had, count]) => h("div", {}, h("div", { class: "pair" }, bar("actual", had, top), bar("tried", count, top)), h("small", {}, name)))));
+      months.map(([name, had, count]) => h("div", {}, h("div", { class: "twins" }, bar("actual", had, top), bar("tried", count, top)), h("small", {}, name)))));
 }
 
 function comparison({ actual, what_if: whatIf }, unit) {
-  const figures = [["Accounts over", "accounts_over", number], ["Accounts refused", "accounts_refused", number], ["Overage", "over", (amount) => inUnit(amount, unit)]];
+  const figures = [["Accounts over", "accounts_over", number], ["Accounts beyond a limit", "accounts_refused", number], ["Overage", "over", (amount) => inUnit(amount, unit)]];
   return h("div", { class: "pairs" }, figures.map(([name, field, textOf]) => h("dl", {}, h("dt", {}, name),
     h("dd", {}, h("strong", {}, textOf(whatIf[field])), h("small", {}, `actually ${textOf(actual[field])}`)))));
 }
@@ -41,7 +41,7 @@ function comparison({ actual, what_if: whatIf }, unit) {
 function remarks({ actual, what_if: whatIf, caps }, feature, unit) {
   return [
     ...caps.map((one) => `${titleOf("cap", one.cap, feature)} would have refused ${inUnit(one.amount, unit)}, first on ${dateIn(one.refused_from, { dateStyle: "medium" })}.`),
-    Number(whatIf.left ?? 1) === 0 && Number(actual.left ?? 1) > 0 && "Nothing would be left now.",
+    whatIf.over === actual.over && Number(whatIf.left ?? 1) === 0 && Number(actual.left ?? 1) > 0 && "Nothing would be left now.",
   ].filter(Boolean).map((text) => h("small", {}, text));
 }
 
@@ -78,7 +78,7 @@ async function replay(request) {
 export function whatIf(request) {
   const panel = h("div", { class: "what-if", "aria-busy": "true" }, h("p", { class: "soft" }, "Replaying the accounts' last months…"));
   panel.filled = replay(request).catch((error) => [h("p", { class: "soft" }, `The accounts' last months can't be replayed: ${error.message}`)]).then((parts) => {
-    panel.replaceChildren(h("div", {}, parts));
+    panel.replaceChildren(h("div", {}, parts.flat()));
     panel.removeAttribute("aria-busy");
   });
   return panel;

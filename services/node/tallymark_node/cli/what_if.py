@@ -61,7 +61,7 @@ def _summary_text(summary: WhatIfFeature, measure: Measure) -> str:
     return (
         f"{summary.worse:,} of {many(summary.accounts, 'account')} worse off{better}; "
         f"{what_if.accounts_over:,} over (actually {actual.accounts_over:,}), "
-        f"{what_if.accounts_refused:,} refused (actually {actual.accounts_refused:,}); "
+        f"{what_if.accounts_refused:,} beyond a limit (actually {actual.accounts_refused:,}); "
         f"overage {amount_text(what_if.over, measure)} (actually {amount_text(actual.over, measure)})"
     )
 
