@@ -239,6 +239,7 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
         "grants",
         "caps",
         "plans",
+        "customers",
         "voids",
         "backdating",
         "corrections",

@@ -28,6 +28,7 @@ from tallymark import _former_paths
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, UsageLine
 from tallymark.answers.caps import CapState, CapUsage
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
+from tallymark.answers.customers import Customer, Customers
 from tallymark.answers.entitlements import Entitlement, Estimate, GrantState, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.feature_lines import FeatureLine, PlanLine
@@ -190,6 +191,8 @@ __all__ = [
     "Correction",
     "CorrectionEffect",
     "Corrections",
+    "Customer",
+    "Customers",
     "DeadLetter",
     "DeadLetters",
     "DeliveryMode",

@@ -897,6 +897,26 @@ class Forecast:
     RESETS_NS: int
     WORDS: int
 
+class AccountRow:
+    ACCOUNT: int
+    KNOWN: int
+    AMOUNT: int
+    LEFT: int
+    USED: int
+    OVERAGE: int
+    HAS_ROOM: int
+    RECURRING_AMOUNT: int
+    RECURRING_USED: int
+    WINDOW: int
+    WINDOW_START: int
+    WINDOW_END: int
+    GRANTED: int
+    HAS_OWN_GRANTS: int
+    USED_UNTIL_NS: int
+    HAS_PACE: int
+    RUNS_OUT_NS: int
+    WORDS: int
+
 class Record:
     BASE_OFFSET: int
     COUNT: int

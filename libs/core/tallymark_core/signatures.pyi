@@ -685,6 +685,24 @@ class Signatures:
         self, fold: Pointer, metric: int, first: int, end: int, found: Pointer, room: int, /
     ) -> int: ...
     def digest_state(self, fold: Pointer, dimensions: Pointer, uids: Pointer, /) -> int: ...
+    def list_accounts(
+        self, ledger: Pointer, feature: int, row: Pointer, end: int, accounts: Pointer, room: int, /
+    ) -> int: ...
+    def read_accounts(
+        self,
+        ledger: Pointer,
+        fold: Pointer,
+        schemas: Pointer,
+        dimensions: Pointer,
+        sources: Pointer,
+        source_count: int,
+        feature: int,
+        now: int,
+        rows: Pointer,
+        count: int,
+        cells_max: int,
+        /,
+    ) -> int: ...
     def estimate(
         self, recent: Address, balances: Address, count: int, now: int, found: Address, /
     ) -> None: ...

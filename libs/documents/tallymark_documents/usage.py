@@ -297,6 +297,10 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
         | msgspec.UnsetType
     ) = msgspec.UNSET
     cap_value: str | msgspec.UnsetType | None = msgspec.UNSET
+    runs_out_at: (
+        Annotated[str, Meta(description="Only with the threshold `pace`: when the grants will be used up.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Alerts(msgspec.Struct, frozen=True):

@@ -29,6 +29,7 @@ REFUSALS_MAX = 10  # of an account and a feature, that a partition remembers
 REFUSAL_DAYS_MAX = 32  # counts of an account's refusals of a feature, each for one UTC day and cap
 REFUSED_ACCOUNTS_MAX = 4_096  # of a partition, whose refusals it remembers; each feature counts
 FEATURES_MAX = 1_000  # of a cluster
+CUSTOMERS_PAGE_MAX = 10_000  # rows of a page of a feature's customers
 PLANS_MAX = 200  # of a cluster
 # Earlier versions of all plans of a cluster. Beyond either limit, versions without subscribers are removed.
 PLAN_VERSIONS_MAX = 2_000

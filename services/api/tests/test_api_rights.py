@@ -284,6 +284,7 @@ RULES = {
     "GET /v1/entitlements": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.entitlement("acme", "plan")
     ),
+    "GET /v1/customers": Rule("r", "m", "?feature=plan", None, lambda c: c.customers("plan")),
     "GET /v1/entitlements/least": Rule("r", "m", "?feature=plan"),
     "GET /v1/feature-usage": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.feature_usage("acme", "plan", "current")

@@ -20,6 +20,7 @@ from tallymark_ingest.audit_log import AuditLog
 from tallymark_ingest.clock_advances import NO_TEST_CLOCK, ClockAdvances
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_ingest.correction_calls import pass_on
+from tallymark_ingest.customer_lists import CustomerLists
 from tallymark_ingest.display_names import answer_with_names
 from tallymark_ingest.erasure_admin import ErasureAdmin
 from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
@@ -73,6 +74,7 @@ from tallymark_protocol.messages import (
     CorrectionList,
     CorrectionPreview,
     CorrectionsPage,
+    CustomerList,
     Entitlement,
     EntitlementResult,
     EntitlementsResult,
@@ -213,6 +215,7 @@ class GatewayCalls:
         self._accounts = AccountNames(config.partition_count, self._ask_leader)
         self._feature_usage = FeatureUsageCalls(coordinator, clock, config.partition_count, self._ask_leader)
         self._subscriptions = SubscriptionCalls(coordinator, config.partition_count, self._ask_leader)
+        self._customers = CustomerLists(coordinator, config.partition_count, self._ask_leader)
         self._plans = PlanAdmin(coordinator, self._subscriptions.counts)
         self._joins = JoinAdmin(
             coordinator,
@@ -377,6 +380,8 @@ class GatewayCalls:
             return plans
         if isinstance(call, SubscriptionCall):
             return await self._answer_subscription_call(connection, call)
+        if isinstance(call, CustomerList):
+            return await self._customers.answer(call)
         if isinstance(call, CapCall):
             return await self._answer_cap_call(connection, call)
         if isinstance(call, JoinCall):

@@ -6,7 +6,6 @@ import pytest
 
 from tallymark import AggType, Allowance, Client, Draw, Event, Feature, MetricSchema, PeriodType, local_period
 from tallymark_api import limits
-from tallymark_api.routes import changes
 
 NOVEMBER = "2025-11-15T00:00:00Z"
 
@@ -65,7 +64,7 @@ def test_a_long_export_is_refused_and_not_cut(client, api, monkeypatch):
     assert api("GET", "/v1/export?period=2025-11")[1]["code"] == "too_large"
 
 
-def test_the_accounts_with_the_least_left_come_first(client, api, monkeypatch):
+def test_the_accounts_with_the_least_left_come_first(client, api):
     def asked(more=""):
         return api("GET", f"/v1/entitlements/least?feature=storage{more}")[1]
 
@@ -77,8 +76,6 @@ def test_the_accounts_with_the_least_left_come_first(client, api, monkeypatch):
         assert row | {"as_of": ""} == alone | {"as_of": ""}
     assert [row["left"] for row in asked("&search=M%C3%9CLLER")["rows"]] == ["10"]
     assert len(asked("&limit=1")["rows"]) == 1
-    monkeypatch.setattr(changes, "ACCOUNTS_MAX", 4)
-    assert "too many" in asked()["detail"]
 
 
 def test_a_joined_account_keeps_its_limit_in_the_list(client, api):

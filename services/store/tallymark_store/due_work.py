@@ -10,7 +10,7 @@ from tallymark_store.composition import StoreParts
 
 
 async def catch_up(parts: StoreParts) -> int:
-    """Write and fold the reviews, recounts and reached thresholds that are due, and spill old months.
+    """Write and fold the reviews, recounts and alerts that are due, and spill old months.
 
     Return when more are due. Raises TallymarkError.
     """
@@ -21,7 +21,7 @@ async def catch_up(parts: StoreParts) -> int:
         await parts.recounts.catch_up(partition, partition.judged.ledger.stale())
         await parts.recounts.shed(partition)
     await _fold_all(parts)
-    next_ns = await parts.threshold_watch.check()
+    next_ns = min(await parts.threshold_watch.check(), await store.pace_watch.check())
     await _fold_all(parts)
     await parts.spilling.catch_up()
     await parts.capacity.check_if_due()

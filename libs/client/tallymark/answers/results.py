@@ -287,7 +287,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     `id` is stable across reads, so use it to detect redeliveries. It is built from the partition, the event's offset, the
     threshold's index in the metric's list, and the metric's uid.
 
-    For a feature's alert, `threshold_code` is a percentage such as "80%", or "below" with the amount in `threshold_value`.
+    For a feature's alert, `threshold_code` is a percentage such as "80%", "pace", or "below" with the amount in `threshold_value`.
     `feature`, `used`, `included` and `left` are None in a metric's alert.
     """
 
@@ -313,6 +313,9 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
         None  # the code of the cap that raised the alert; the three amounts above are then the cap's
     )
     cap_value: str | None = None  # the value of that cap's `per` dimension
+    runs_out_at: dt.datetime | None = (
+        None  # in a "pace" alert: when the grants will be used up, as an estimate
+    )
 
 
 class Alerts(list[Alert]):
@@ -499,6 +502,7 @@ def alert_of(record: AlertRecord) -> Alert:
             "left": left,
             "cap": record.cap or None,
             "cap_value": record.cap_value,
+            "runs_out_at": from_ns(record.runs_out_ns) if record.runs_out_ns else None,
         }
     return Alert(
         id=record.id,

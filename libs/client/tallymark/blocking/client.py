@@ -354,6 +354,7 @@ class Client(BlockingCalls):
         entitlement = blocking(AsyncClient.entitlement)
     feature_usage = blocking(AsyncClient.feature_usage)
     list_feature_usage = iterating(AsyncClient.list_feature_usage)
+    customers = blocking(AsyncClient.customers)
     refusals = blocking(AsyncClient.refusals)
     bill = blocking(AsyncClient.bill)
     bills = iterating(AsyncClient.bills)

@@ -8,6 +8,7 @@ from typing import overload
 from msgspec import UNSET, UnsetType
 
 from tallymark.answers.bills import feature_usage_of
+from tallymark.answers.customers import Customers, customers_of, position_of
 from tallymark.answers.entitlements import Entitlement, GrantState, entitlement_of, granted
 from tallymark.answers.feature_usage import FeatureUsage, Refusals, refusals_of
 from tallymark.answers.results import PeriodLike, months_of_argument
@@ -22,16 +23,20 @@ from tallymark_protocol.definitions.features import (
     grants_metric,
 )
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import Entitlement as EntitlementCall
 from tallymark_protocol.messages import (
+    CustomerFilter,
+    CustomerList,
+    CustomersPage,
     EntitlementResult,
     QueryBills,
     RefusalList,
     RefusalsResult,
 )
+from tallymark_protocol.messages import Entitlement as EntitlementCall
 from tallymark_protocol.model import EventId, Every, Limit
-from tallymark_protocol.periods.instants import Instant, rfc3339
+from tallymark_protocol.periods.instants import Instant, rfc3339, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.wire.codec import checked
 
 
 class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
@@ -195,6 +200,54 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
                 for bill in page.bills:
                     for line in bill.features:
                         yield feature_usage_of(bill, line, feature)
+
+    async def customers(
+        self,
+        feature: str,
+        *,
+        order: str = "-share",
+        search: str = "",
+        plan: str | None = None,
+        min_share: float | None = None,
+        has_overage: bool | None = None,
+        was_refused: bool | None = None,
+        runs_out_before: Instant | None = None,
+        allowed: bool | None = None,
+        used_since: Instant | None = None,
+        limit: int = 100,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Customers:
+        """Return a page of the accounts that have, or have used, a feature. Each listed account meets all filters.
+
+        Args:
+            feature: the feature's code.
+            order: "account", "plan", "share", "used", "amount", "left", "overage", "refusals" or "runs_out". With a "-"
+                before it, the largest comes first.
+            search: words that the account's name contains, ignoring case and accents.
+            plan: the code of a base plan.
+            min_share: the least share of its amount that the account has used, such as 0.8.
+            has_overage: whether the account has overage in its current windows.
+            was_refused: whether a take or a reservation was refused in the last 30 days.
+            runs_out_before: the account has run out, or is on course to run out before this instant.
+            allowed: as in an `Entitlement`.
+            used_since: the account has usage in a billing month that ends after this instant.
+            limit: the most rows of the page, up to 10,000. With 0, the result only has `total`.
+            cursor: the `cursor` of the previous page.
+            timeout: in seconds, including retries.
+
+        Raises:
+            NotFoundError: there is no such feature or plan.
+            InvalidRequestError: an argument is invalid.
+            UnavailableError: no response within the timeout; call again.
+        """
+        before_ns, since_ns = (None if one is None else to_ns(one) for one in (runs_out_before, used_since))
+        where = CustomerFilter(
+            search, plan or "", min_share, has_overage, was_refused, before_ns, allowed, since_ns
+        )
+        after = None if cursor is None else position_of(cursor, order)
+        asked = checked(CustomerList(feature, order, where, limit, after), "an argument")
+        return customers_of(asked, await self._call(asked, CustomersPage, timeout))
 
     async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:
         """Return an account's most recent refused takes and reservations of a feature, and their total count.

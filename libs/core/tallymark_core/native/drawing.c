@@ -6,51 +6,15 @@
  *
  * From rules 12 on, only an event of the running interval draws for good. Any other event makes a recount due (ADR 35).
  */
+#include "grants.h"
 #include "usage_index.h"
 
 /* ---------------------------------------------------------------- what a grant has */
-
-static inline bool is_default(const tm_grant *grant) {
-    return grant->every == EVERY_DEFAULT;
-}
-
-static inline bool replaces_default(const tm_grant *grant) {
-    return takes_place_of_default(grant->every);
-}
-
-static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
-    int64_t turns = grant->every & EVERY_PLAN ? annex_of(ledger, grant - ledger->grants)->turns_ns : 0;
-    return turns ? turns : TIME_END;
-}
-
-/* Return from when on the row of a grant is out of date. */
-static inline int64_t renewal_of(const tm_ledger *ledger, const tm_grant *grant) {
-    return min_i64(grant->window_end, turns_of(ledger, grant));
-}
-
-static inline bool recurs(const tm_grant *grant) {
-    return grant->window_end < TIME_END;
-}
-
-static inline int64_t amount_of(const tm_ledger *ledger, const tm_grant *grant) {
-    return is_default(grant) ? ledger->features[grant->feature].amount : grant->amount;
-}
-
-static inline int64_t overage_max_of(const tm_ledger *ledger, const tm_grant *grant) {
-    return is_default(grant) ? ledger->features[grant->feature].overage_max
-                             : annex_of(ledger, grant - ledger->grants)->overage_max;
-}
 
 static inline wide left_of(int64_t amount, const tm_use *window) {
     if (amount == UNLIMITED) return ENDLESS;
     wide left = (wide)amount - to_wide(window->used);
     return left > 0 ? left : 0;
-}
-
-/* Whether the row of a default allowance has the window of an instant. */
-static bool is_running(const tm_grant *own, const tm_feature *feature, int64_t now) {
-    if (own->terms) return own->terms == feature->rule && now < own->window_end;
-    return own->window_start == feature->window.start && own->window_end == feature->window.end;
 }
 
 static inline wide endless_sum(wide sum, wide more) {
@@ -99,9 +63,7 @@ standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, i
         add_to_standing(ledger, &found, own);
         return found;
     }
-    tm_grant unused = {.feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
-    unused.window_start = allowance->window.start;
-    unused.window_end = allowance->window.end;
+    tm_grant unused = unused_default(ledger, feature);
     found.is_stale |= allowance->has_books && has_billing_day(ledger, account);
     add_to_standing(ledger, &found, &unused);
     return found;

@@ -961,14 +961,14 @@ typedef struct {
     tm_usage before;
 } tm_usage_change;
 
-enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW, POSTING_CAP };
+enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW, POSTING_CAP, POSTING_PACE };
 
 /* An event that the leader has to store: overage, or an alert. */
 typedef struct {
     int64_t offset; /* of the record that has caused it */
     uint64_t account;
     int64_t time;
-    int64_t value; /* the overage, or the mark */
+    int64_t value; /* the overage, the mark, or when the grants run out */
     uint32_t feature;
     uint32_t kind;
     int64_t used; /* of overage, the withheld part; the next fields are those of an alert */
@@ -1537,7 +1537,7 @@ TM_LONG int64_t tm_scan_periods(
 /* Add up the digests of all cells, set entries, thresholds and alert records. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
 
-/* ---------------------------------------------------------------- estimates: estimates.c */
+/* ---------------------------------------------------------------- estimates: estimates.c, account_rows.c */
 
 #define RECENT_DAYS 14
 
@@ -1572,6 +1572,37 @@ typedef struct {
     int64_t resets_ns;   /* when a window or a plan ends, or another grant starts; TIME_END: never */
 } tm_forecast;
 
+/* Which figures of an account its rows tell. With KNOWN_USAGE a window is over, and only `used` and `overage` hold. */
+enum { KNOWN_NOTHING, KNOWN_USAGE, KNOWN_ALL };
+
+/* What an account has of a feature by its grants in force, without reservations and caps. */
+typedef struct {
+    uint64_t account;
+    int64_t known;
+    int64_t amount; /* UNLIMITED, as the next field */
+    int64_t left;
+    int64_t used; /* with the overage */
+    int64_t overage;
+    int64_t has_room;         /* whether a take may be allowed */
+    int64_t recurring_amount; /* of the recurring grants, as the next two fields */
+    int64_t recurring_used;
+    tm_interval window;     /* that ends first; empty: no grant recurs */
+    int64_t granted;        /* by all one-time grants that have started; a top-up raises it */
+    int64_t has_own_grants; /* whether a grant in force follows from no plan */
+    int64_t used_until_ns;  /* the end of the last month with usage; holds whatever `known` is, as the next field */
+    int64_t has_pace;
+    int64_t runs_out_ns; /* as in `tm_forecast` */
+} tm_account_row;
+
+/* Write the accounts whose chains of a feature begin in the grants from `*row` up to `end`, and return their number.
+ * `*row` becomes the row to go on with. */
+TM_QUICK int64_t tm_list_accounts(
+    const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end, uint64_t *accounts, int64_t room);
+/* Fill rows that have their accounts; without sources, leave out the pace. Return how many rows are filled, which is fewer
+ * than `count` once `cells_max` cells were read; -1 for damage. */
+TM_LONG int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature, int64_t now,
+    tm_account_row *rows, int64_t count, int64_t cells_max);
 /* Find an account's pace, and when its balances run out at that pace. */
 TM_DIRECT void tm_estimate(
     const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t now, tm_forecast *found);

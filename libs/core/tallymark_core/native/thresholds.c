@@ -71,15 +71,19 @@ void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_
     int64_t event, crossing at) {
     span set = property_set_of(data, columns, properties_of(data, columns, event));
     int64_t percent = number_under(data, set, "percent"), label = number_under(data, set, "cap");
+    int64_t runs_out = number_under(data, set, "runs_out_ns"), below = number_under(data, set, "below");
     fold->alerts[fold->counters->alerts++] = (tm_alert){
         .account = cell->account,
         .metric = cell->metric,
-        .threshold = label     ? POSTING_CAP
-                     : percent ? POSTING_PERCENT
-                               : POSTING_BELOW,
+        .threshold = label      ? POSTING_CAP
+                     : percent  ? POSTING_PERCENT
+                     : runs_out ? POSTING_PACE
+                                : POSTING_BELOW,
         .period = {number_under(data, set, "from_ns"), number_under(data, set, "to_ns")},
         .value = to_total(number_under(data, set, "used")),
-        .first_multiple = to_total(percent ? percent : number_under(data, set, "below")),
+        .first_multiple = to_total(percent    ? percent
+                                   : runs_out ? runs_out
+                                              : below),
         .last_multiple = {(uint64_t)number_under(data, set, "included"),
             label ? label : number_under(data, set, "left")},
         .offset = at.offset,

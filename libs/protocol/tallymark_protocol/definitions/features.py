@@ -44,6 +44,7 @@ from tallymark_protocol.values.identifiers import encode_event_id
 BELOW_CODE: Final = (
     "below"  # the `threshold_code` of an alert about what is left; that of a mark in percent is such as "80%"
 )
+PACE_CODE: Final = "pace"  # that of an account that is on course to run out
 UNLIMITED: Final = -1  # an amount
 DECIMALS_CHANGED: Final = "the decimals of the metrics and the unit differ from those of the existing grants: create another feature"
 

@@ -32,6 +32,7 @@ from tallymark_protocol.messages.caps import *
 from tallymark_protocol.messages.clock import *
 from tallymark_protocol.messages.cluster import *
 from tallymark_protocol.messages.corrections import *
+from tallymark_protocol.messages.customers import *
 from tallymark_protocol.messages.erasures import *
 from tallymark_protocol.messages.events import *
 from tallymark_protocol.messages.feature_lines import *

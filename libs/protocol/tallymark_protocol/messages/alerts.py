@@ -50,6 +50,7 @@ class AlertRecord(Message, frozen=True):
     cap: str = ""
     cap_value: str | None = None
     cap_label: int = 0  # stands for these two within a store
+    runs_out_ns: int = 0  # of an alert on the pace: when the grants will be used up
 
 
 class AlertsResult(Message, frozen=True):

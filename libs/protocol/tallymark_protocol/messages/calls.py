@@ -8,6 +8,7 @@ from tallymark_protocol.messages import (
     clock,
     cluster,
     corrections,
+    customers,
     erasures,
     events,
     feature_usage,
@@ -88,6 +89,8 @@ Call = (
     | features.ShareGet
     | features.SharesCheck
     | features.StoreShares
+    | customers.CustomerList
+    | customers.StoreCustomers
     | features.ModelQuoteGet
     | plans.PlanCall
     | plans.SubscriptionCall

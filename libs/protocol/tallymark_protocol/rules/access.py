@@ -48,6 +48,7 @@ from tallymark_protocol.messages import (
     CorrectionPreview,
     CorrectionRevert,
     CorrectRequest,
+    CustomerList,
     Entitlement,
     EntitlementList,
     EraseRequest,
@@ -216,6 +217,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     EntitlementList: frozenset({Right.READ}),
     Entitlement: frozenset({Right.READ}),
     FeatureMonths: frozenset({Right.READ}),
+    CustomerList: frozenset({Right.READ}),
     FeatureMonthsList: frozenset({Right.READ}),
     RefusalList: frozenset({Right.READ}),
     BillingGet: frozenset({Right.READ, Right.CREDIT}),
@@ -374,6 +376,7 @@ _FOR_ALL_ACCOUNTS: Final = (
     QueryAccounts,
     BillingMonths,
     FeatureMonthsList,
+    CustomerList,
 )
 
 
@@ -690,7 +693,7 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             check_metrics(grants, feature_metrics(call.feature))
         case FeatureDelete():
             check_metrics(grants, [grants_metric(call.code)])
-        case Entitlement() | FeatureMonths() | FeatureMonthsList() | ModelQuoteGet():
+        case Entitlement() | FeatureMonths() | FeatureMonthsList() | CustomerList() | ModelQuoteGet():
             check_metrics(grants, [grants_metric(call.feature)])
         case CapList() | CapSet() if call.feature or isinstance(call, CapSet):
             check_metrics(grants, [grants_metric(call.feature)])

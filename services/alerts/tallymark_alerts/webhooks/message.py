@@ -61,6 +61,12 @@ class CapAlertData(FeatureAlertData, frozen=True):
     cap_value: str | None  # of the dimension that the cap counts by
 
 
+class PaceAlertData(FeatureAlertData, frozen=True):
+    """An alert of an account that is on course to run out."""
+
+    runs_out_at: str
+
+
 class AlertMessage(msgspec.Struct, frozen=True):
     """The body."""
 
@@ -101,6 +107,8 @@ def body_of(alert: AlertRecord) -> bytes:
         )
     if alert.cap:
         data = CapAlertData(**msgspec.structs.asdict(data), cap=alert.cap, cap_value=alert.cap_value)
+    if alert.runs_out_ns:
+        data = PaceAlertData(**msgspec.structs.asdict(data), runs_out_at=utc_text(alert.runs_out_ns))
     return msgspec.json.encode(AlertMessage(ALERT_RAISED, raised, data))
 
 

@@ -11,12 +11,13 @@ from tallymark import Billing, InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.cursors import decoded, encoded
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Route, always, nothing
-from tallymark_api.routes.changes import ACCOUNTS_MAX, Search, name_test
+from tallymark_api.routes.changes import ACCOUNTS_MAX, Search
 from tallymark_api.routes.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.periods import interval
 from tallymark_documents.usage import Account, Accounts, Interval, NamedAccount
 from tallymark_protocol.rules.access import Right
+from tallymark_protocol.values.name_search import name_test
 
 
 class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -59,6 +59,8 @@ def alert_out(alert: Alert, decimals: dict[str, int | None]) -> AlertOut:
         }
     if alert.cap is not None:
         of_feature |= {"cap": alert.cap, "cap_value": alert.cap_value}
+    if alert.runs_out_at is not None:
+        of_feature["runs_out_at"] = values.shown_instant(alert.runs_out_at)
     return AlertOut(
         id=alert.id,
         account=alert.account,

@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 import heapq
-import unicodedata
 from collections.abc import AsyncIterator, Callable
 from decimal import Decimal, localcontext
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
-from tallymark import AccountTotal, FeatureUsage, InvalidRequestError
+from tallymark import AccountTotal, InvalidRequestError
 from tallymark.answers.results import PeriodLike
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
 from tallymark_documents.periods import BOUND, RangeParams, period_of
 from tallymark_protocol.rules.access import Right
+from tallymark_protocol.values.name_search import name_test
 
 ACCOUNTS_MAX: Final = 100_000  # with usage in one of the ranges
 _DIGITS: Final = 100  # more than any total has, so that differences are exact
 
-_Row = TypeVar("_Row", AccountTotal, FeatureUsage)
-_WITHOUT_STROKE: Final = str.maketrans("øłđı", "oldi")
 Search = Annotated[
     str,
     Meta(description="Only accounts whose name contains all of these words, ignoring case and accents."),
@@ -95,21 +93,7 @@ async def _totals(context: ApiContext, params: ChangeParams, period: PeriodLike)
     }
 
 
-def name_test(search: str) -> Callable[[str], bool]:
-    """Return a function that tells whether a name has each word of a search."""
-    words = _plain(search).split()
-    return lambda name: not words or all(word in _plain(name) for word in words)
-
-
-def _plain(text: str) -> str:
-    """Return a text in lower case, and without accents."""
-    if text.isascii():
-        return text.lower()
-    letters = unicodedata.normalize("NFKD", text.casefold()).translate(_WITHOUT_STROKE)
-    return "".join(letter for letter in letters if not unicodedata.combining(letter))
-
-
-async def bounded(rows: AsyncIterator[_Row]) -> AsyncIterator[_Row]:
+async def bounded(rows: AsyncIterator[AccountTotal]) -> AsyncIterator[AccountTotal]:
     """Iterate over the rows of accounts. Raises InvalidRequestError where there are too many accounts."""
     accounts = set()
     async for row in rows:

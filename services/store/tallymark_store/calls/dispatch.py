@@ -14,6 +14,7 @@ from tallymark_protocol.messages import (
     StoreBills,
     StoreCaps,
     StoreCorrections,
+    StoreCustomers,
     StoreDigest,
     StoreEndRestore,
     StoreEntitlement,
@@ -125,7 +126,9 @@ class Calls:
             return SourcesKnown(self._sources.revision)
         if isinstance(call, StoreMetric):
             return await self._commit_metrics(call)
-        if isinstance(call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps):
+        if isinstance(
+            call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps | StoreCustomers
+        ):
             return await self._reading_files(self._entitlements.answer(call))
         if isinstance(call, StoreShares):
             return self._entitlements.ended_shares(call)

@@ -40,6 +40,7 @@ from tallymark_protocol.messages import (
     RefusalsResult,
     SharesEnded,
     StoreCaps,
+    StoreCustomers,
     StoreEntitlement,
     StoreFeatureUsage,
     StoreShares,
@@ -56,6 +57,7 @@ from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.customer_calls import CustomerCalls
+from tallymark_store.calls.customer_lists import CustomerLists
 from tallymark_store.calls.deleted_months import check_feature_months_kept
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.subscriptions import SubscriptionCalls
@@ -109,12 +111,13 @@ class EntitlementCalls:
         self._store = store
         self._lease = lease
         self._latest = LatestCalls()
+        self._lists = CustomerLists(store)
         self._customers = CustomerCalls()
         self._changes = AuditedChanges(store, rng)
         self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections, self._changes)
 
     async def answer(
-        self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps
+        self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps | StoreCustomers
     ) -> Message:
         """Answer a call.
 
@@ -131,6 +134,9 @@ class EntitlementCalls:
             found = (await self._entitlements(partition, call.account_id, [call.feature]))[call.feature]
         elif isinstance(call, StoreFeatureUsage):
             found = await self._feature_usage(partition, call.call, call.audit)
+        elif isinstance(call, StoreCustomers):
+            place = await self._place_of(partition, call.call.feature)
+            found = await self._lists.answer(partition, place, call)
         elif isinstance(call, StoreCaps):
             found = await self._caps(partition, call.call, call.audit)
         elif isinstance(call.call, EntitlementList):
@@ -356,7 +362,7 @@ class EntitlementCalls:
         await self._store.bookkeeper.wait_exact(partition, [(account, place) for place in places.values()])
         now_ns, estimates = self._now_ns(partition), self._store.estimates
         return {
-            code: entitlement_result(partition, estimates.of(partition, place), account, now_ns)
+            code: entitlement_result(partition, account, place, now_ns, estimates.of(partition, place))
             for code, place in places.items()
         }
 

@@ -23,7 +23,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.postings import event_rows, metric_keys
-from tallymark_store.ledger.records import DropPostings, Recount
+from tallymark_store.ledger.records import DropPostings, PaceAlerts, Recount
 from tallymark_store.ledger.recounts import UnreadMonthsError, expected_work, replay
 from tallymark_store.ledger.reviews import due_review
 from tallymark_store.ledger.shedding import NO_MONTH
@@ -102,6 +102,12 @@ class LedgerKeeper:
             _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
+
+    def write_alerts(self, partition: Partition, alerts: PaceAlerts) -> None:
+        """Write alerts on the pace, and store their postings. Raises TallymarkError."""
+        self.check_leading(partition)
+        self._store.control_records.append_ledger_change(partition, alerts)
+        self.post(partition)
 
     def recount_briefly(self, partition: Partition, chains: Sequence[Chain], work: int = _BRIEF_WORK) -> bool:
         """Write the due recounts of some chains, if they need at most some work. Return whether none is due now.
@@ -332,10 +338,12 @@ class LedgerKeeper:
 
     def _poll(self) -> None:
         self._timer = None
-        if self._led():
+        if self.led():
+            self._store.pace_watch.start_if_due()
             self.watch(_AGAIN_S if self.write_due() else POLL_S)
 
-    def _led(self) -> list[Partition]:
+    def led(self) -> list[Partition]:
+        """Return the partitions that this store leads, and that track the monthly usage of some feature."""
         return [
             partition
             for _, partition in sorted(self._store.partitions.items())
@@ -346,7 +354,7 @@ class LedgerKeeper:
 
     def write_due(self) -> bool:
         """Write what is due in each partition; return whether accounts were reviewed, so that more may be due."""
-        return any([self._write_due_in(partition) for partition in self._led()])  # noqa: C419 - all have their turn
+        return any([self._write_due_in(partition) for partition in self.led()])  # noqa: C419 - all have their turn
 
     def _write_due_in(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""
@@ -367,5 +375,6 @@ class LedgerKeeper:
     def close(self) -> None:
         """Stop the timer."""
         self._is_closed = True
+        self._store.pace_watch.close()
         if self._timer is not None:
             self._timer.cancel()

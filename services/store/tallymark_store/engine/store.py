@@ -25,6 +25,7 @@ from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
+from tallymark_store.engine.pace_watch import PaceWatch
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.rebuilds import Refolding
 from tallymark_store.engine.second_metrics import SecondMetrics
@@ -166,6 +167,7 @@ class Store:
             offload=ports.offload,
         )
         self.estimates = Estimates(self.folding, clock, ports.check_pages, ports.offload)
+        self.pace_watch = PaceWatch(self.bookkeeper.led, self.bookkeeper.write_alerts, self.estimates, clock)
         self.refolding = Refolding(self, checkpoints.withdraw, ports.offload)
 
     # ------------------------------------------------------------ requests

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Alert, Counters
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import BELOW_CODE, UNLIMITED
+from tallymark_protocol.definitions.features import BELOW_CODE, PACE_CODE, UNLIMITED
 from tallymark_protocol.messages import AlertRecord
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import AlertThreshold
@@ -31,7 +31,7 @@ from tallymark_store.fold.unit_files import damage
 
 Ints = npt.NDArray[np.int64]
 
-_BELOW, _CAP = 2, 3  # the core's POSTING_BELOW and POSTING_CAP
+_BELOW, _CAP, _PACE = 2, 3, 4  # the core's kinds of postings
 
 
 class AlertChoice:
@@ -238,10 +238,12 @@ class AlertRecords:
         record = self._schemas.record(slot)
         first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
         last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
-        standing, label = None, 0
+        standing, label, runs_out_ns = None, 0, 0
         if kind_of(record.schema.code) is MetricKind.ALERTS:
             threshold, standing = _mark_of(row)
             first_multiple = last_multiple = int128.to_bytes(1)
+            if index == _PACE:
+                runs_out_ns = row[Alert.FIRST_MULTIPLE_LO]
             if index == _CAP:
                 amount, label = row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
                 standing = amount, max(amount - row[Alert.VALUE_LO], 0)
@@ -265,6 +267,7 @@ class AlertRecords:
             position=self.positions.position(number),
             standing=standing,
             cap_label=label,
+            runs_out_ns=runs_out_ns,
         )
 
 
@@ -275,6 +278,8 @@ def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
         UNLIMITED if amount == limits.VALUE_MAX else amount
         for amount in row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
     )
+    if row[Alert.METRIC] >> 32 == _PACE:
+        return AlertThreshold(code=PACE_CODE, value=included), (included, left)
     if row[Alert.METRIC] >> 32 == _BELOW:
         return AlertThreshold(code=BELOW_CODE, value=mark), (included, left)
     return AlertThreshold(code=f"{mark}%", value=min(-(-mark * included // 100), limits.VALUE_MAX)), (

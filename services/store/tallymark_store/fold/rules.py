@@ -76,6 +76,7 @@ AGES: Final = 13  # the first version whose replicas all take snapshots with fil
 MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
 RETENTION: Final = 13  # the first version that knows horizons
 UNCOUNTED_ENTRIES: Final = 13  # the first version by which the audit log's entries of grants are in no cell
+PACE_ALERTS: Final = 13  # the first version that knows alerts on the pace
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 

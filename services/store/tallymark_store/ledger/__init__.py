@@ -25,6 +25,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     first_billing      aligns an account's rows with its billing day (`fold.billings`)
     months             reads what accounts used in each month
     postings           overage and alerts, which the leader stores as events
+    pace_alerts        raises one alert per window for an account that is on course to run out
     suspended_marks    carries alert thresholds over a pause or a trial
     reservations       amounts that are held and can't be taken by other calls
     settlements        events that begin and settle reservations; `reserved_usage` replays those that outlast an amount

@@ -85,8 +85,15 @@ class Suspended(_Note, frozen=True, tag="suspended"):
     book: tuple[int, int, int, int]
 
 
-Note = Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
-N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved, Suspended)
+class PaceAlerted(_Note, frozen=True, tag="pace"):
+    """An account's last alert on its pace (`pace_alerts`)."""
+
+    time_ns: int
+    granted: int  # by one-time grants, until then
+
+
+Note = PaceAlerted | Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
+N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved, Suspended, PaceAlerted)
 
 
 def time_of(note: SealedMonth | Settled) -> int:
@@ -146,7 +153,16 @@ class Notes:
             if (isinstance(note, Rollover) and note is not latest[note.grant])
             or (isinstance(note, SealedMonth | Settled) and time_of(note) < time_ns)
         ]
+        self._drop(offset, account, place, dropped)
+
+    def replace_alerted(self, note: PaceAlerted) -> None:
+        """Add a note of the log's last record, in place of the chain's earlier one."""
+        self._drop(note.offset, note.account, note.place, [*self.of(note.account, note.place, PaceAlerted)])
+        self.add(note)
+
+    def _drop(self, offset: int, account: int, place: int, dropped: list[Note]) -> None:
         if dropped:
+            notes = self._by_chain[account, place]
             self._drops.append((offset, (account, place), notes, dropped))
             self._dropped |= dict.fromkeys(map(id, dropped), offset)
             self._by_chain[account, place] = [note for note in notes if id(note) not in self._dropped]

@@ -26,8 +26,9 @@ from tallymark_store.ledger.tables import Row, Rows, Tables
 PRODUCER: Final = int.from_bytes(
     b"postings", "little"
 )  # of the chunks; a chunk's sequence is the number behind its last posting
-OVERAGE, PERCENT, BELOW, CAP = range(4)  # the kinds of postings, as in the core
-_WITHHELD: Final = 4  # the kind of a row that `event_rows` adds
+OVERAGE, PERCENT, BELOW, CAP, PACE = range(5)  # the kinds of postings, as in the core
+_WITHHELD: Final = 5  # the kind of a row that `event_rows` adds
+_MARK_NAMES: Final = {BELOW: "below", PACE: "runs_out_ns"}  # of the properties with a posting's value
 
 
 class Postings:
@@ -141,7 +142,7 @@ def _properties_of(alert: Row, month_of: Callable[[int, int, int], Period]) -> S
     if not period.end_ns:
         period = month_of(int(alert["account"]), int(alert["feature"]), int(alert["time"]))
     numbers = {name: alert[name] for name in ("used", "included", "left")}
-    numbers |= {"below" if alert["kind"] == BELOW else "percent": alert["value"]}
+    numbers |= {_MARK_NAMES.get(int(alert["kind"]), "percent"): alert["value"]}
     if alert["kind"] == CAP:  # `left` has the number of the alert's label
         numbers["cap"] = numbers.pop("left")
     numbers |= {"from_ns": max(period.start_ns, 0), "to_ns": period.end_ns}

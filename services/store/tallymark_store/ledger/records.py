@@ -180,7 +180,27 @@ class SetCaps(msgspec.Struct, frozen=True, tag="caps", forbid_unknown_fields=Tru
     caps: list[OwnCap]
 
 
-LedgerChange = SetBilling | Review | DropPostings | Recount | SubscriptionChanges | SetCaps
+class PaceAlert(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An account is on course to run out. The amounts and the window are those of the core's `tm_account_row`."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    runs_out_ns: Word
+    used: Word
+    included: Word
+    left: Word
+    start_ns: Word
+    end_ns: Word  # 0: no grant recurs
+    granted: Word
+
+
+class PaceAlerts(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=True):
+    """The leader raises alerts on the pace of some accounts; from rules 13 on."""
+
+    feature: int  # its uid
+    alerts: list[PaceAlert]
+
+
+LedgerChange = PaceAlerts | SetBilling | Review | DropPostings | Recount | SubscriptionChanges | SetCaps
 
 encode_ledger_change = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LedgerChange).decode

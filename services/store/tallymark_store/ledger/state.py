@@ -32,9 +32,11 @@ from tallymark_store.ledger.notes import Notes, Settled
 from tallymark_store.ledger.openings import Openings
 from tallymark_store.ledger.outlasting import OutlastingReservations
 from tallymark_store.ledger.outlines import Outlines
+from tallymark_store.ledger.pace_alerts import take_alerts
 from tallymark_store.ledger.postings import Postings
 from tallymark_store.ledger.records import (
     LedgerChange,
+    PaceAlerts,
     Recount,
     Review,
     SetBilling,
@@ -555,6 +557,9 @@ class Ledger:
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
                 self._take_recounts(change, place, offset, append_ns)
+        elif isinstance(change, PaceAlerts):
+            if (place := self.place_of(change.feature)) in self.versions.beginnings:
+                take_alerts(self.tables, self.notes, place, change.alerts, offset, append_ns)
         elif not isinstance(change, Review):
             if self.features:
                 self.postings.note_posted(offset, change.end)

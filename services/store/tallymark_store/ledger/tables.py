@@ -349,6 +349,12 @@ class Tables:
         core.keep_usage(self.ready(), offset, row)
         return self._usages.array[row]
 
+    def add_posting(self, fields: tuple[int, ...]) -> None:
+        """Add a posting, given the fields of POSTING."""
+        self._make_room()
+        self._lists[LedgerCounters.POSTINGS][self.counters[LedgerCounters.POSTINGS]] = fields
+        self.counters[LedgerCounters.POSTINGS] += 1
+
     def drop(self, offset: int, *, months: Iterable[int], usages: Iterable[int]) -> None:
         """Remove some months and usage rows. The last rows of the tables take their places, so the tables shrink."""
         for row in sorted(months, reverse=True):

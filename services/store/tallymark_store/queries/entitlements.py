@@ -13,10 +13,10 @@ from tallymark_store.queries.estimates import Estimator
 
 
 def entitlement_result(
-    partition: Partition, estimator: Estimator, account: int, now_ns: int
+    partition: Partition, account: int, place: int, now_ns: int, estimator: Estimator | None
 ) -> EntitlementResult:
-    """Return an account's entitlement to an estimator's feature. Raises DamagedError."""
-    ledger, place = partition.judged.ledger, estimator.place
+    """Return an account's entitlement to a feature; with the feature's estimator, also the estimate. Raises DamagedError."""
+    ledger = partition.judged.ledger
     feature = ledger.features[place].feature
     reserved = ledger.reservations.total(account, place, now_ns)
     outlasting = ledger.outlasting.of(account, place, now_ns).covered if reserved else 0
@@ -45,7 +45,7 @@ def entitlement_result(
         reserved - outlasting,
         full_caps(ledger, account, place, now_ns),
         outlasting,
-        estimator.estimate(account, balances, in_force, now_ns),
+        None if estimator is None else estimator.estimate(account, balances, in_force, now_ns),
         feature.name,
         not feature.draws,
     )

@@ -21,8 +21,10 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.wanted_units import WantedUnits, units_between
+from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.balances import Balance
 from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.account_slices import Accounts
 
 _REACH_NS: Final = 16 * DAY_NS  # no recent day begins earlier
 _BALANCE: Final = struct.Struct(f"{layouts.Balance.WORDS}q")
@@ -30,6 +32,7 @@ _MONTH: Final = struct.Struct("<16xq16s16s")  # the end, `included` and `over` o
 # An account with more recent cells, as one with thousands of members, has its costs remembered for a while.
 _CELLS_MAX: Final = 512
 _REMEMBERED_NS: Final = 10 * SECOND_NS
+_CELLS_A_TURN: Final = 20_000  # about a millisecond of the loop's time
 _REMEMBERED_MAX: Final = 4_096  # accounts
 
 
@@ -48,7 +51,7 @@ class Estimator:
         ledger.learn(schemas)
         rows = []
         for slot, drawing in ledger.metrics.drawing.items():
-            if drawing.place == place:
+            if drawing.place == place and ledger.features[place].books is not None:
                 rows.append((slot, slot, 1))
                 parts = (one for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS])
                 rows += [(one.slot, slot, -1 if one.part.subtracts else 1) for one in parts]
@@ -73,11 +76,37 @@ class Estimator:
         days = 0, max(now_ns - _REACH_NS, 0), now_ns
         return units_between(self._partition.fold.state.spilled, slots, accounts, [days])
 
+    def day_end(self, now_ns: int) -> int:
+        """Return when the running day of one of the feature's metrics ends, and begins to count for the pace."""
+        slots = self.sources[:, layouts.CostSource.DRAW].tolist()
+        return min(
+            (self._partition.fold.schemas.day_of(slot, now_ns)[1] for slot in slots), default=TIME_END_NS
+        )
+
+    def rows(self, accounts: Accounts, now_ns: int, *, with_pace: bool) -> Ints:
+        """Return a `layouts.AccountRow` for each account; only for the first ones, if these have many cells.
+
+        Raises:
+            DamagedError: a file of spilled cells is damaged.
+        """
+        ledger, fold = self._partition.judged.ledger, self._partition.fold
+        ledger.move_to(now_ns)
+        rows = np.empty((len(accounts), layouts.AccountRow.WORDS), np.int64)
+        rows[:, layouts.AccountRow.ACCOUNT] = accounts.view(np.int64)
+        arrays = fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native
+        sources = self.sources, len(self.sources) if with_pace else 0
+        count = core.read_accounts(
+            ledger.tables.native, *arrays, *sources, self.place, now_ns, rows, len(rows), _CELLS_A_TURN
+        )
+        if count < 0:
+            raise fold.state.spilled.damaged(-1)
+        return rows[:count]
+
     def estimate(
         self, account: int, balances: list[Balance], in_force: list[Balance], now_ns: int
     ) -> PaceEstimate | None:
         """Return an account's estimate; None while there is too little to go by. Raises DamagedError."""
-        if not self._sources[1] or self._partition.judged.ledger.features[self.place].books is None:
+        if not self._sources[1]:
             return None
         coming = [one for one in balances if now_ns < one.starts_ns < one.expires_ns]
         packed = b"".join(map(_packed, in_force + coming))

@@ -1,0 +1,99 @@
+"""Lists a feature's customers at the partition's leader, in slices that leave the loop to takes (ADR 57)."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import Final
+
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.messages import StoreCustomers, StoreCustomersResult
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.rules.customers import REFUSAL_DAYS
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.account_slices import Accounts, accounts_from
+from tallymark_store.queries.customers import CustomerSelection
+from tallymark_store.queries.entitlements import entitlement_result
+
+_STEP_S: Final = 0.5  # after which a call answers with a cursor
+_COMPLETED_A_TURN: Final = 8  # accounts whose entitlements Python works out: about a millisecond
+_ROWS_A_TURN: Final = 256
+
+
+class CustomerLists:
+    """Answers each `StoreCustomers`."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._turn = asyncio.Lock()  # however many lists are read, the loop has one slice in each turn
+
+    async def answer(self, partition: Partition, place: int, asked: StoreCustomers) -> StoreCustomersResult:
+        """Read the accounts from the call's cursor on. Raises as `EntitlementCalls.answer`."""
+        loop, epoch = asyncio.get_running_loop(), partition.epoch
+        until_s, cursor = loop.time() + _STEP_S, asked.cursor
+        await self._store.wait_applied(partition)  # for the refusals
+        refused = partition.refusals.counts(
+            place, max(self._now_ns(partition, epoch) - REFUSAL_DAYS * DAY_NS, 1)
+        )
+        selection = CustomerSelection(partition, place, asked, refused)
+        if not cursor:  # an account whose first take was refused has no row
+            ledger = partition.judged.ledger
+            rowless = [one for one in refused if core.first_grant(ledger.tables.native, one, place) < 0]
+            for first in range(0, len(rowless), _ROWS_A_TURN):
+                await self._read(
+                    partition,
+                    epoch,
+                    place,
+                    selection,
+                    np.array(rowless[first : first + _ROWS_A_TURN], np.uint64),
+                )
+        while cursor >= 0 and (cursor == asked.cursor or loop.time() < until_s):
+            accounts, cursor = accounts_from(partition, place, cursor)
+            await self._read(partition, epoch, place, selection, accounts)
+        rows, positions = [], iter(selection.first_positions())
+        while some := list(islice(positions, _ROWS_A_TURN)):
+            now_ns = self._now_ns(partition, epoch)
+            rows += [selection.row_of(one, now_ns) for one in some]
+            await self._give_way()
+        return StoreCustomersResult(rows, selection.total, cursor)
+
+    async def _read(
+        self, partition: Partition, epoch: int, place: int, selection: CustomerSelection, accounts: Accounts
+    ) -> None:
+        estimates = self._store.estimates
+        accounts = selection.wanted(accounts, self._now_ns(partition, epoch))
+        await self._give_way()
+        while len(accounts):
+            if selection.needs_pace:
+                await estimates.wait_readable(partition, place, accounts.tolist())
+            now_ns = self._now_ns(partition, epoch)
+            rows = estimates.of(partition, place).rows(accounts, now_ns, with_pace=selection.needs_pace)
+            accounts, unknown = accounts[len(rows) :], selection.unknown(rows, now_ns)
+            for first in range(0, len(unknown), _COMPLETED_A_TURN):
+                await self._give_way()
+                some = unknown[first : first + _COMPLETED_A_TURN]
+                await self._store.bookkeeper.wait_exact(partition, [(one.account, place) for one in some])
+                now_ns = self._now_ns(partition, epoch)
+                estimator = estimates.of(partition, place) if selection.needs_pace else None
+                for one in some:
+                    found = entitlement_result(partition, one.account, place, now_ns, estimator)
+                    selection.complete(rows, one, found)
+            selection.add(rows, now_ns)
+            await self._give_way()
+
+    async def _give_way(self) -> None:
+        async with self._turn:
+            await asyncio.sleep(0)
+
+    def _now_ns(self, partition: Partition, epoch: int) -> int:
+        """Return the present by the log's time. Raises UnavailableError once the leadership of an epoch has ended."""
+        if self._store.serving(partition.partition) is not partition or partition.epoch != epoch:
+            raise UnavailableError(
+                f"partition {partition.partition} is not led by this store any more",
+                code=ErrorCode.NOT_LEADER,
+            )
+        return partition.judged.stamp(self._store.clock.now_ns())

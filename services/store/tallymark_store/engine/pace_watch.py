@@ -1,0 +1,116 @@
+"""The leader's passes over the accounts of features with `alert_on_pace` (ADR 57).
+
+A pass reads a slice of accounts in each turn of the loop. It leaves out the accounts without usage in their running
+window, and those whose recount is due: a later pass finds them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from tallymark_core.layouts import AccountRow
+from tallymark_protocol import limits
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.engine.estimates import Estimates
+from tallymark_store.fold.rules import PACE_ALERTS
+from tallymark_store.ledger.pace_alerts import is_due
+from tallymark_store.ledger.records import PaceAlert, PaceAlerts
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.account_slices import accounts_from
+
+_log = logging.getLogger(__name__)
+
+_INTERVAL_NS: Final = 60 * SECOND_NS  # from the end of a pass to the next one
+_FIELDS: Final = [  # of a `PaceAlert`, behind its account
+    AccountRow.RUNS_OUT_NS,
+    AccountRow.RECURRING_USED,
+    AccountRow.RECURRING_AMOUNT,
+    AccountRow.LEFT,
+    AccountRow.WINDOW_START,
+    AccountRow.WINDOW_END,
+    AccountRow.GRANTED,
+]
+
+
+class PaceWatch:
+    """Raises the alerts on the pace.
+
+    Args:
+        led: returns the partitions that the store leads.
+        write: appends a record and its postings. It raises TallymarkError if the store leads the partition no longer.
+        estimates: of the store.
+        clock: tells the present.
+    """
+
+    def __init__(
+        self,
+        led: Callable[[], list[Partition]],
+        write: Callable[[Partition, PaceAlerts], None],
+        estimates: Estimates,
+        clock: Clock,
+    ) -> None:
+        self._led = led
+        self._write = write
+        self._estimates = estimates
+        self._clock = clock
+        self._task: asyncio.Task[int] | None = None
+        self._due_ns = 0  # of the next pass, on the monotonic clock
+
+    def start_if_due(self) -> None:
+        """Begin a pass in the background, unless one runs or has just ended."""
+        is_running = self._task is not None and not self._task.done()
+        if not is_running and self._clock.monotonic_ns() >= self._due_ns and self._watched():
+            self._task = asyncio.create_task(self.check())
+
+    def close(self) -> None:
+        """End the running pass."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def check(self) -> int:
+        """Make a pass. Return when a day ends, so that time alone changes some pace."""
+        next_ns = TIME_END_NS
+        for partition, place in self._watched():
+            try:
+                await self._check_feature(partition, place)
+                next_ns = min(next_ns, self._estimates.of(partition, place).day_end(self._now_ns(partition)))
+            except TallymarkError as error:  # no room, no leadership, or a failed log
+                _log.info("partition %d: alerts on the pace are delayed: %s", partition.partition, error)
+        self._due_ns = self._clock.monotonic_ns() + _INTERVAL_NS
+        return next_ns
+
+    def _watched(self) -> list[tuple[Partition, int]]:
+        return [
+            (partition, place)
+            for partition in self._led()
+            if partition.judged.rules.version >= PACE_ALERTS
+            for place in partition.judged.ledger.versions.beginnings
+            if partition.judged.ledger.features[place].feature.alert_on_pace
+        ]
+
+    def _now_ns(self, partition: Partition) -> int:
+        return partition.judged.stamp(self._clock.now_ns())
+
+    async def _check_feature(self, partition: Partition, place: int) -> None:
+        cursor, generation = 0, partition.epoch
+        while cursor >= 0 and partition.epoch == generation:
+            accounts, cursor = accounts_from(partition, place, cursor)
+            while len(accounts):
+                await self._estimates.wait_readable(partition, place, accounts.tolist())
+                if partition.epoch != generation or (partition, place) not in self._watched():
+                    return
+                ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+                rows = self._estimates.of(partition, place).rows(accounts, now_ns, with_pace=True)
+                accounts, rows = accounts[len(rows) :], rows[rows[:, AccountRow.RUNS_OUT_NS] != 0]
+                numbers = (one & limits.ACCOUNT_ID_MAX for one in rows[:, AccountRow.ACCOUNT].tolist())
+                found = map(PaceAlert, numbers, *rows[:, _FIELDS].T.tolist())
+                if due := [one for one in found if is_due(ledger.notes, place, one, now_ns)]:
+                    self._write(partition, PaceAlerts(ledger.features[place].uid, due))
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)

@@ -1,0 +1,31 @@
+"""Lists the accounts that have a row of a feature in the ledger, a slice at a time.
+
+A cursor is a row of the grants. Rows never move, and are the same on every replica.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import core
+from tallymark_store.partition.partition import Partition
+
+Accounts = npt.NDArray[np.uint64]
+
+_ACCOUNTS_MAX: Final = 256  # of a slice: about a millisecond of the loop's time
+_ROWS_MAX: Final = 16_384  # that are searched for them
+
+
+def accounts_from(partition: Partition, place: int, cursor: int) -> tuple[Accounts, int]:
+    """Return the next accounts that aren't erased, and the next cursor; -1 at the end."""
+    tables, accounts = partition.judged.ledger.tables, np.empty(_ACCOUNTS_MAX, np.uint64)
+    row = np.array([cursor], np.int64)
+    accounts = accounts[
+        : core.list_accounts(tables.native, place, row, cursor + _ROWS_MAX, accounts, len(accounts))
+    ]
+    if partition.judged.erased.end:
+        accounts = accounts[partition.judged.erased.offsets_of(accounts) < 0]
+    return accounts, row.item() if row.item() < len(tables.grants) else -1

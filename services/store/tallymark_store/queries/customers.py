@@ -1,0 +1,260 @@
+"""Filters and orders the accounts of a feature, and keeps the first ones (ADR 57). It works on slices of `layouts.AccountRow`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import AccountRow
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.messages import CustomerPosition, CustomerRow, EntitlementResult, StoreCustomers
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.rules.customers import is_reversed
+from tallymark_protocol.rules.entitlements import sums_of
+from tallymark_protocol.values.name_search import name_test
+from tallymark_store.ledger.arrays import Ints
+from tallymark_store.ledger.rules.phases import phase_at
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.refusals import RefusalCount
+from tallymark_store.queries.account_slices import Accounts
+
+Mask = npt.NDArray[np.bool_]
+Keys = npt.NDArray[np.float64]
+Position = tuple[float, float, str, int]  # the fields of a `CustomerPosition`
+Terms = tuple[tuple[str, int, int], ...]  # plan, version and quantity of each subscription
+
+_KNOWN_USAGE, _KNOWN_ALL = 1, 2  # as in the core
+_NO_REFUSAL: Final = RefusalCount(0, 0)
+_FIGURES: Final = [  # that an entitlement completes
+    AccountRow.AMOUNT,
+    AccountRow.LEFT,
+    AccountRow.USED,
+    AccountRow.OVERAGE,
+    AccountRow.HAS_ROOM,
+    AccountRow.RUNS_OUT_NS,
+]
+
+
+class Unknown(NamedTuple):
+    """A row that needs its account's entitlement, as after the end of a window."""
+
+    at: int
+    account: int
+    terms: Terms | None  # of an account without usage, whose figures serve others on the same terms
+
+
+class CustomerSelection:
+    """The first rows of one call in one partition. Give each slice to `wanted`, `unknown` and then `add`.
+
+    Attributes:
+        needs_pace: whether the order or the filter has the run-out date.
+        total: of the accounts so far that meet the filter.
+    """
+
+    def __init__(
+        self, partition: Partition, place: int, asked: StoreCustomers, refused: Mapping[int, RefusalCount]
+    ) -> None:
+        self._partition, self._place, self._refused = partition, place, refused
+        self._call, self._where, self._order = (
+            asked.call,
+            asked.call.where,
+            asked.call.order.removeprefix("-"),
+        )
+        self._ranks = {code: rank for rank, code in enumerate(asked.plans)}
+        self._has_name = name_test(self._where.search)
+        after = asked.call.after
+        self._after = after and (after.key, after.second_key, after.account, after.account_id)
+        self._idle_figures: dict[Terms | None, list[int]] = {}
+        self._first: list[Position] = []
+        self._last: Position | None = None  # of the first rows, once there are enough
+        self.needs_pace = self._order == "runs_out" or self._where.runs_out_before_ns is not None
+        self.total = 0
+
+    def wanted(self, accounts: Accounts, now_ns: int) -> Accounts:
+        """Return the accounts that meet the conditions on refusals, name and plan."""
+        where, found = self._where, accounts.tolist()
+        if where.was_refused is not None:
+            found = [one for one in found if (one in self._refused) == where.was_refused]
+        if where.search:
+            found = [one for one in found if self._has_name(self._name_of(one))]
+        if where.plan:
+            found = [one for one in found if self._plan_of(one, now_ns) == where.plan]
+        return accounts if len(found) == len(accounts) else np.array(found, np.uint64)
+
+    def unknown(self, rows: Ints, now_ns: int) -> list[Unknown]:
+        """Return the rows that lack a figure which the call needs. Give each one to `complete`."""
+        where, order, ledger = self._where, self._order, self._partition.judged.ledger
+        known = rows[:, AccountRow.KNOWN]
+        is_active = (rows[:, AccountRow.USED] > 0) | (rows[:, AccountRow.HAS_PACE] != 0)
+        needs_room = order == "left" or where.is_allowed is not None
+        needs_all = np.full(len(rows), needs_room or order == "amount")
+        if order == "share" or where.min_share is not None or self.needs_pace:
+            needs_all |= is_active
+        is_special = np.zeros(len(rows), np.bool_)  # the core knows neither caps nor reservations
+        if where.is_allowed is not None and ledger.caps is not None and self._place in ledger.caps.places:
+            is_special[:] = True
+        elif needs_room and ledger.reservations:
+            held = (ledger.reservations.total(one, self._place, now_ns) for one in accounts_of(rows).tolist())
+            is_special = np.fromiter(map(bool, held), np.bool_, len(rows))
+        lacks = is_special | (known < np.where(needs_all, _KNOWN_ALL, _KNOWN_USAGE))
+        is_idle = (
+            (known == _KNOWN_USAGE) & ~(is_special | is_active) & (rows[:, AccountRow.HAS_OWN_GRANTS] == 0)
+        )
+        found = []
+        for at, account in zip(
+            np.flatnonzero(lacks).tolist(), accounts_of(rows)[lacks].tolist(), strict=True
+        ):
+            terms = self._plain_terms(account, now_ns) if is_idle[at] else None
+            if terms in self._idle_figures:
+                rows[at, _FIGURES] = self._idle_figures[terms]
+            else:
+                found.append(Unknown(at, account, terms))
+        return found
+
+    def _plain_terms(self, account: int, now_ns: int) -> Terms | None:
+        """Return an account's plans, if every account with these has the same amount while it uses nothing."""
+        subscriptions = self._partition.judged.ledger.subscriptions
+        uid, found = self._partition.judged.ledger.features[self._place].uid, []
+        for timeline in subscriptions.of(account).values():
+            for phase in timeline:
+                allowance = (
+                    subscriptions.plans[phase.plan, phase.version].allowances.get(uid) if phase.plan else None
+                )
+                if uid in phase.overrides or uid in phase.prorated or (allowance and allowance.rollover):
+                    return None
+            if running := phase_at(timeline, now_ns):
+                found.append((running.plan, running.version, running.quantity))
+        return tuple(found)
+
+    def complete(self, rows: Ints, unknown: Unknown, found: EntitlementResult) -> None:
+        """Write the figures of an account's entitlement into its row."""
+        sums, runs_out_ns = sums_of(found), 0 if found.estimate is None else found.estimate.runs_out_ns
+        amounts = sums.amount, sums.left, sums.used + sums.overage, sums.overage, sums.is_allowed, runs_out_ns
+        figures = [UNLIMITED if one is None else min(one, limits.VALUE_MAX) for one in amounts]
+        rows[unknown.at, _FIGURES] = figures
+        if unknown.terms is not None and not (sums.used or sums.overage or found.held):
+            self._idle_figures[unknown.terms] = figures
+
+    def add(self, rows: Ints, now_ns: int) -> None:
+        """Count the rows that meet the filter, and keep those that are among the first."""
+        rows = rows[self._meets_filter(rows)]
+        self.total += len(rows)
+        accounts, (keys, seconds) = accounts_of(rows), self._keys(rows, now_ns)
+        is_near = np.full(len(rows), self._call.limit > 0)
+        if self._after is not None:
+            is_near &= keys >= self._after[0]
+        if self._last is not None:
+            is_near &= keys <= self._last[0]
+        numbers = accounts[is_near].tolist()
+        found = zip(
+            keys[is_near].tolist(),
+            seconds[is_near].tolist(),
+            map(self._name_of, numbers),
+            numbers,
+            strict=True,
+        )
+        low, high = (self._last, self._after) if is_reversed(self._call.order) else (self._after, self._last)
+        self._first += [one for one in found if (low is None or low < one) and (high is None or one < high)]
+        if len(self._first) > 2 * self._call.limit + 1:
+            self._trim()
+            self._last = self._first[-1]
+
+    def _trim(self) -> None:
+        self._first.sort(reverse=is_reversed(self._call.order))
+        del self._first[self._call.limit + 1 :]
+
+    def first_positions(self) -> list[Position]:
+        """Return the first positions so far: one more than the limit, if there is one."""
+        self._trim()
+        return self._first
+
+    def row_of(self, position: Position, now_ns: int) -> CustomerRow:
+        """Return the row at a position."""
+        account = position[-1]
+        refused = self._refused.get(account, _NO_REFUSAL)
+        return CustomerRow(CustomerPosition(*position), self._plan_of(account, now_ns), *refused)
+
+    def _meets_filter(self, rows: Ints) -> Mask:
+        where, found = self._where, np.ones(len(rows), np.bool_)
+        if where.min_share is not None:
+            found &= _shares(rows) >= where.min_share
+        if where.has_overage is not None:
+            found &= (rows[:, AccountRow.OVERAGE] > 0) == where.has_overage
+        if where.runs_out_before_ns is not None:
+            runs_out_ns = rows[:, AccountRow.RUNS_OUT_NS]
+            found &= _have_run_out(rows) | ((runs_out_ns != 0) & (runs_out_ns < where.runs_out_before_ns))
+        if where.is_allowed is not None:
+            found &= (rows[:, AccountRow.HAS_ROOM] != 0) == where.is_allowed
+        if where.used_since_ns is not None:
+            found &= rows[:, AccountRow.USED_UNTIL_NS] > where.used_since_ns
+        return found
+
+    def _keys(self, rows: Ints, now_ns: int) -> tuple[Keys, Keys]:
+        """Return both keys of the rows' positions. Accounts without a plan or a run-out date come last either way."""
+        keys: npt.NDArray[Any] = np.zeros(len(rows))
+        seconds: Keys = np.zeros(len(rows))
+        match self._order:
+            case "plan":
+                plans = (self._plan_of(one, now_ns) for one in accounts_of(rows).tolist())
+                keys = np.array([self._ranks.get(plan, np.nan) for plan in plans], np.float64)
+            case "share":
+                keys = _shares(rows)
+            case "used":
+                keys = rows[:, AccountRow.USED]
+            case "amount":
+                keys = np.where(rows[:, AccountRow.AMOUNT] == UNLIMITED, np.inf, rows[:, AccountRow.AMOUNT])
+            case "left":
+                keys = np.where(rows[:, AccountRow.LEFT] == UNLIMITED, np.inf, rows[:, AccountRow.LEFT])
+                seconds = -rows[:, AccountRow.OVERAGE].astype(np.float64)
+            case "overage":
+                keys = rows[:, AccountRow.OVERAGE]
+            case "refusals":
+                counts = [self._refused.get(one, _NO_REFUSAL).count for one in accounts_of(rows).tolist()]
+                keys = np.array(counts, np.float64)
+            case "runs_out":  # by the time until then, which stays the same from one page to the next
+                runs_out_ns = rows[:, AccountRow.RUNS_OUT_NS]
+                keys = np.where(runs_out_ns != 0, runs_out_ns // SECOND_NS - now_ns // SECOND_NS, np.nan)
+                keys[_have_run_out(rows)] = -1
+        sign = -1.0 if self._call.order.startswith("-") else 1.0
+        return np.where(np.isnan(keys), np.inf, sign * keys), sign * seconds
+
+    def _name_of(self, account: int) -> str:
+        return self._partition.judged.names.name_of(account) or str(account)
+
+    def _plan_of(self, account: int, now_ns: int) -> str:
+        """Return an account's base plan, or else the default plan. Of several products, one with the feature comes first."""
+        ledger, found = self._partition.judged.ledger, []
+        defaults, subscriptions = ledger.versions.default_plans, ledger.subscriptions
+        record, default = ledger.features[self._place], defaults[-1][1] if defaults else None
+        for group, timeline in subscriptions.of(account).items():
+            phase = phase_at(timeline, now_ns)
+            if phase is not None and phase.plan:
+                version = subscriptions.plans[phase.plan, phase.version]
+                if version.record.plan.kind == "base":
+                    has_feature = record.uid in version.allowances or record.uid in phase.overrides
+                    found.append((not has_feature, False, phase.plan))
+                    default = None if default is not None and default.group == group else default
+        if default is not None:
+            found.append((record.plan is None, True, default.code))
+        return min(found)[-1] if found else ""
+
+
+def accounts_of(rows: Ints) -> Accounts:
+    """Return the accounts of some rows."""
+    return rows[:, AccountRow.ACCOUNT].view(np.uint64)
+
+
+def _shares(rows: Ints) -> Keys:
+    """Return `share_of` for some rows, with 0 in place of None."""
+    amounts = rows[:, AccountRow.AMOUNT]
+    found: Keys = np.divide(rows[:, AccountRow.USED], amounts, out=np.zeros(len(rows)), where=amounts > 0)
+    return found
+
+
+def _have_run_out(rows: Ints) -> Mask:
+    found: Mask = _shares(rows) > 0
+    return found & (rows[:, AccountRow.USED] - rows[:, AccountRow.OVERAGE] >= rows[:, AccountRow.AMOUNT])
