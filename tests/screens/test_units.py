@@ -49,10 +49,11 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
     text = await page.go(f"{base}#/bills?period={bill.month}")
     assert "Cost of ai" in text
     assert "\t$0.0025025\t" in text
-    assert "$7.4974975\t$0.0025025\t$0.00" in await page.go(f"{base}#/customers?order=left:ai")
+    assert "$0.0025025\t$7.50" in await page.go(f"{base}#/customers?feature=ai")
     await page.run(SAVED)
     await page.click("Save as CSV")
-    assert "acme,7.4974975,0.0025025,0" in await page.run("saved[0].text()")
+    await page.text_with("Save as CSV: done")
+    assert ",0.0025025,7.5,0," in await page.run("saved[0].text()")
 
     text = await page.go(f"{base}#/plans")
     for words in ("$1,200.00 each month", "tokens: $0.10 to $15.00 per million", "$5.00 each month"):

@@ -37,7 +37,9 @@ class CustomerParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     ] = "-share"
     search: Search = ""
     plan: Annotated[str, Meta(description="Only accounts on this base plan.")] = ""
-    min_share: Annotated[float | None, Meta(description="The least share used, such as 0.8.")] = None
+    min_share: Annotated[
+        str, Meta(pattern=r"^\d{1,9}(\.\d+)?$", description="The least share used, such as 0.8.")
+    ] = "0"
     has_overage: Flag = None
     was_refused: Annotated[Flag, Meta(description=f"In the last {REFUSAL_DAYS} days.")] = None
     runs_out_before: Annotated[
@@ -97,7 +99,7 @@ async def list_customers(context: ApiContext, call: Call) -> Answer:
         order=params.order,
         search=params.search,
         plan=params.plan or None,
-        min_share=params.min_share,
+        min_share=float(params.min_share) or None,
         has_overage=_FLAGS[params.has_overage],
         was_refused=_FLAGS[params.was_refused],
         runs_out_before=params.runs_out_before,

@@ -1,15 +1,17 @@
-// The customers screen: all accounts, and whose usage changed.
+// The customers screen: the accounts with their limits, or whose usage changed.
 
-import { allFeatures, allMetrics, ask, namesLike } from "./api.js";
-import { address, amountCell, badge, h, link, options, share, table } from "./elements.js";
+import { allFeatures, allMetrics, allPlans, ask, namesLike } from "./api.js";
+import { address, h, link, options, share, table } from "./elements.js";
+import { FILTERS, customerFields, customerPage } from "./standings.js";
 import { change, difference, many, number } from "./format.js";
+import { choicesOf, titleOf } from "./names.js";
 import { live } from "./parts.js";
 import { asked, before, spanLinks } from "./spans.js";
 import { ranking, shownSpan } from "./usage.js";
 
 const [ROWS, TYPING_MS] = [200, 150];
 const ORDERS = [["total", "largest usage"], ["rise", "largest rise"], ["fall", "largest fall"]];
-const LEFT = "left:"; // before a feature's code, in the name of an order
+const CANDIDATES = { order: "runs_out", within: "30" }; // who has run out, or is on course to
 
 const listed = (accounts, rows) => `${many(accounts, "account")}${accounts > rows.length ? `, the first ${number(rows.length)} listed` : ""}`;
 
@@ -31,35 +33,75 @@ export async function compared(metric, span, choice, file = "") {
   ].filter((_, place) => columns[place]));
   const counts = [listed(found.accounts, rows),
     found.began > 0 && `${number(found.began)} new`, found.stopped > 0 && `${number(found.stopped)} with no more usage`].filter(Boolean);
-  return [table(columns.filter(Boolean), rows, `No ${choice.search ? "such " : ""}account has used ${metric.code} in ${span.name} or the period before.`, file),
+  return [table(columns.filter(Boolean), rows, `No ${choice.search ? "such " : ""}account has used ${titleOf("metric", metric.code)} in ${span.name} or the period before.`, file),
     rows.length > 0 && h("p", { class: "row tools soft" }, counts.join(" · "))];
 }
 
-/** Returns a table of the accounts that have the least left of a feature. */
-async function leastLeft(feature, search) {
-  const found = await ask("/v1/entitlements/least", { feature, search, limit: ROWS });
-  const rows = found.rows.map((one) => [link(["accounts", one.account], one.account), one.allowed ? "" : badge("refused now", "bad"),
-    ...[one.left, one.used, one.overage].map((amount) => amountCell(amount, one.unit) ?? "no limit")]);
-  return [table([["account", false], ["", false, true, true], [`${feature} left`, true], ["used", true], ["over", true]], rows, `No ${search ? "such " : ""}account has used ${feature} lately.`, `customers ${feature}`),
-    rows.length > 0 && h("p", { class: "row tools soft" }, `${listed(found.accounts, rows)} · ${number(found.refused)} refused now`)];
+/** Returns links to the accounts whose names match a search, and that a list doesn't have. */
+async function withOtherNames(reading, search) {
+  const [found, names] = await Promise.all([reading, search ? namesLike(search) : []]);
+  const shown = new Set([...h("div", {}, found).querySelectorAll("a")].map((one) => one.textContent));
+  return [found, accountLinks("Other names: ", names.filter((name) => !shown.has(name)))];
+}
+
+const searchField = (value) => h("input", { name: "search", type: "search", value, placeholder: "Part of a name", "aria-label": "Search customers", autocomplete: "off" });
+
+/** Returns the links to the screen's views. */
+function views(current, feature, metric) {
+  const all = [["Limits", { feature }], ["Upgrade candidates", { feature, ...CANDIDATES }], ["Usage by metric", { metric }]];
+  return h("nav", { class: "row chips wide", "aria-label": "Views" }, all.map(([text, settings]) => link(["customers"], text, settings, { class: "chip", "aria-current": text === current && "true" })));
+}
+
+/** The accounts with their limits of a feature; or with their usage of a metric, if the address has one or no metric draws on a feature. */
+export async function customers(_, settings) {
+  const [metrics, features, plans] = await Promise.all([allMetrics(), allFeatures().catch(() => []), allPlans().catch(() => [])]);
+  const drawn = features.filter(({ draws }) => draws.length > 0);
+  return drawn.length > 0 && !settings.has("metric") ? byFeature(settings, drawn, plans) : byMetric(settings, metrics, drawn[0]);
+}
+
+function byFeature(settings, features, plans) {
+  const chosen = (code) => features.find((one) => one.code === code) ?? features[0];
+  const choice = { feature: chosen(settings.get("feature")).code, order: settings.get("order") || "-share", ...Object.fromEntries(FILTERS.map((name) => [name, settings.get(name) ?? ""])) };
+  let [cursors, timer] = [[]];
+  const around = () => views(choice.within === CANDIDATES.within ? "Upgrade candidates" : "Limits", choice.feature, chosen(choice.feature).draws[0].metric);
+  let links = around();
+  const keep = () => {
+    history.replaceState(null, "", address(["customers"], choice));
+    links.replaceWith((links = around()));
+  };
+  const onClick = async ({ target }) => {
+    const { order, cursor, focus } = target.dataset;
+    if (!focus) return;
+    cursors = order ? [] : cursor ? [...new Set([...cursors, cursor])] : cursors.slice(0, -1);
+    choice.order = fields.querySelector("[name=order]").value = order ?? choice.order;
+    keep();
+    target.blur(); // a section with the focus keeps its figures
+    await list.refill();
+    list.querySelector(`[data-focus="${focus}"]`)?.focus({ preventScroll: true });
+    if (!order) list.scrollIntoView();
+  };
+  const list = live("", () => withOtherNames(customerPage(chosen(choice.feature), { ...choice }, cursors), choice.search.trim()), { class: "wide", click: onClick });
+  const onChoice = ({ target }) => {
+    choice[target.name] = target.type === "checkbox" && !target.checked ? "" : target.value;
+    cursors = [];
+    keep();
+    clearTimeout(timer);
+    timer = setTimeout(list.refill, TYPING_MS);
+  };
+  const fields = h("div", { class: "filters wide", role: "search", input: onChoice }, searchField(choice.search), customerFields(features, plans, choice));
+  return ["Customers", h("h1", {}, "Customers", h("small", {}, "What each account has used of its allowance and credits, and when they run out at the last week's pace.")), links, fields, list];
 }
 
 /** All accounts with usage, searched while somebody types. */
-export async function customers(_, settings) {
-  const [metrics, features] = await Promise.all([allMetrics(), allFeatures().catch(() => [])]);
+async function byMetric(settings, metrics, feature) {
   const { span, note, isEmpty, used } = await shownSpan(settings, metrics);
   if (isEmpty) return ["Customers", h("h1", {}, "Customers", h("small", {}, "An account appears here with its ", link(["log"], "first event"), "."))];
   const choice = { metric: (metrics.find(({ code }) => code === settings.get("metric")) ?? used).code, order: settings.get("order") || "total", search: settings.get("search") ?? "" };
   const list = live("", async () => {
     const [metric, search] = [metrics.find(({ code }) => code === choice.metric), choice.search.trim()];
-    const [found, names] = await Promise.all([
-      // Where too many accounts have usage to compare them, the largest ones and the search by names are left.
-      (choice.order.startsWith(LEFT) ? leastLeft(choice.order.slice(LEFT.length), search) : compared(metric, span, { order: choice.order, search, limit: ROWS }, `customers ${metric.code} ${span.name}`))
-        .catch(async (error) => (error.status === 400 ? [h("p", { class: "soft" }, error.message), !search && await ranking(metric, span, ROWS)] : Promise.reject(error))),
-      search ? namesLike(search) : [],
-    ]);
-    const shown = new Set([...h("div", {}, found).querySelectorAll("a")].map((one) => one.textContent));
-    return [found, accountLinks("Other names: ", names.filter((name) => !shown.has(name)))];
+    // Where too many accounts have usage to compare them, the largest ones and the search by names are left.
+    return withOtherNames(compared(metric, span, { order: choice.order, search, limit: ROWS }, `customers ${metric.code} ${span.name}`)
+      .catch(async (error) => (error.status === 400 ? [h("p", { class: "soft" }, error.message), !search && await ranking(metric, span, ROWS)] : Promise.reject(error))), search);
   }, { class: "wide" });
   const around = () => spanLinks(span, used.time_zone, ["customers"], choice);
   let [links, timer] = [around()];
@@ -70,10 +112,10 @@ export async function customers(_, settings) {
     clearTimeout(timer);
     timer = setTimeout(list.refill, TYPING_MS);
   };
-  return ["Customers", h("h1", {}, "Customers", h("small", {}, `Usage in ${note}`)), links,
+  return ["Customers", h("h1", {}, "Customers", h("small", {}, `Usage in ${note}`)), feature && views("Usage by metric", feature.code, choice.metric), links,
     h("div", { class: "row wide", role: "search", input: onChoice },
-      h("input", { name: "search", type: "search", value: choice.search, placeholder: "Part of a name", "aria-label": "Search customers", autocomplete: "off" }),
-      h("label", {}, "Metric", h("select", { name: "metric" }, options(metrics.map(({ code }) => code), choice.metric))),
-      h("label", {}, "Sort by", h("select", { name: "order" }, options([...ORDERS, ...features.filter((one) => one.draws.length).map(({ code }) => [LEFT + code, `least left of ${code}`])], choice.order)))),
+      searchField(choice.search),
+      h("label", {}, "Metric", h("select", { name: "metric" }, options(choicesOf("metric", metrics.map(({ code }) => code)), choice.metric))),
+      h("label", {}, "Sort by", h("select", { name: "order" }, options(ORDERS, choice.order)))),
     list];
 }
