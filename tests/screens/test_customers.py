@@ -1,7 +1,6 @@
 """A product manager finds on the customers screen who should be offered an upgrade."""
 
 import datetime as dt
-from pathlib import Path
 
 import pytest
 
@@ -43,8 +42,6 @@ async def test_a_product_manager_finds_who_should_upgrade(tmp_path):
         assert (await page.run(NAMES))[:4] == ["Globex", "Acme", "Initech", SCRIPT]
         assert await flaws_of(page) == []
         assert await page.violations() == []
-        for width in (1280, 390):  # SHOT
-            await page.screenshot(Path(f"/tmp/pace_{width}.png"), width, 900, is_whole=False)  # SHOT
         await page.click("Next")
         assert "Idle Ltd" in await page.text_with("51–60 of 60 accounts")
 

@@ -17,6 +17,7 @@ from tallymark import (
     Event,
     Feature,
     InvalidRequestError,
+    LimitReachedError,
     MetricSchema,
     NotFoundError,
     Plan,
@@ -164,7 +165,9 @@ async def test_orders_and_filters_agree_with_each_accounts_entitlement(tmp_path,
             now += dt.timedelta(days=rng.choice([0, 1, 3, 12]), hours=1)
             await client.advance_clock(to=now)
         known |= await live(client, rng, names[::3], now)
-        await client.hold(min(known), "api", 40, id="job")
+        for name in sorted(known)[:9]:
+            with contextlib.suppress(LimitReachedError):
+                await client.hold(name, "api", 40, id="job")
         if seed % 3 == 2:
             await client.caps.set(max(known), "api", Cap("none", 0, "day"))
         await check_orders(client, known)

@@ -90,7 +90,7 @@ static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_for
 
 /* Return when the last of the balances is used up or expires. Usage draws first on what ends first. */
 static wide end_of_balances(const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
-    wide time = now;
+    wide time = now - now % ONE_SECOND_NS;
     for (int64_t done_ns = now; done_ns < TIME_END;) {
         int64_t ends_ns = TIME_END;
         for (const tm_balance *one = balances; one < balances + count; one++)
@@ -112,7 +112,7 @@ void tm_estimate(
     if (all.left < ENDLESS && all.overage_room < ENDLESS) found->room = clamped(all.left + all.overage_room);
     find_pace(recent, stopped_days(recent, all), found);
     if (!found->cost || all.left == 0 || all.left >= ENDLESS) return;
-    wide end = end_of_balances(balances, count, now - now % ONE_SECOND_NS, found);
+    wide end = end_of_balances(balances, count, now, found);
     if (end < all.resets_ns && end - now <= DAYS_AHEAD_MAX * ONE_DAY_SECONDS * ONE_SECOND_NS)
         found->runs_out_ns = (int64_t)end;
 }

@@ -11,10 +11,10 @@ const [ROWS, SAVED_ROWS, DAY_MS, NEAR] = [50, 10_000, 86_400_000, 0.8];
 // Each column's head, its order at the first click, and whether it has numbers.
 const COLUMNS = [
   ["account", "account", false], ["plan", "plan", false], ["share used", "-share", false], ["used", "-used", true], ["amount", "-amount", true],
-  ["overage", "-overage", true], ["refusals", "-refusals", true], ["runs out (estimate)", "runs_out", false],
+  ["overage", "-overage", true], ["refusals (30 days)", "-refusals", true], ["runs out (estimate)", "runs_out", false],
 ];
 const SHARES = [["", "any"], ["0.5", "50% or more"], ["0.8", "80% or more"], ["1", "100% or more"]];
-const WITHIN = [["", "any time or never"], ["0", "has run out"], ["7", "within 7 days"], ["30", "within 30 days"]];
+const WITHIN = [["", "any"], ["0", "has run out"], ["7", "within 7 days"], ["30", "within 30 days"]];
 const SAVED = ["account", "plan", "share", "total_used", "amount", "overage", "refusals", "last_refused_at", "runs_out_at"];
 
 /** The settings of the list that an address has besides the feature. */
@@ -89,5 +89,5 @@ export function customerFields(features, plans, choice) {
   return [select("Feature", "feature", choicesOf("feature", features.map(({ code }) => code))),
     bases.length > 0 && select("Plan", "plan", [["", "any"], ...choicesOf("plan", bases)]),
     select("Share used", "min_share", SHARES), select("Runs out", "within", WITHIN), select("Sort by", "order", orders, { class: "phone" }),
-    check("With overage", "has_overage"), check("Refused in 30 days", "was_refused")];
+    check("With overage", "has_overage"), check("Refused", "was_refused")];
 }
