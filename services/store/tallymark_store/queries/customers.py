@@ -67,7 +67,9 @@ class CustomerSelection:
         self._ranks = {code: rank for rank, code in enumerate(asked.plans)}
         self._has_name = name_test(self._where.search)
         after = asked.call.after
-        self._after = after and (after.key, after.second_key, after.account, after.account_id)
+        self._after = (
+            None if after is None else (after.key, after.second_key, after.account, after.account_id)
+        )
         self._idle_figures: dict[Terms | None, list[int]] = {}
         self._first: list[Position] = []
         self._last: Position | None = None  # of the first rows, once there are enough
