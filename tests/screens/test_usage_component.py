@@ -235,6 +235,9 @@ async def test_it_polls_each_minute_but_not_while_hidden_and_keeps_the_focus(wor
     await shown(page, "Team")
     [wait_ms] = await page.run("[...timers.values()]")
     assert 59_000 < wait_ms <= 66_000
+    for least_ms in (119_000, 239_000, 299_000, 299_000):  # while there is no new usage
+        [wait_ms] = await page.run(f"{USAGE}.refresh().then(() => [...timers.values()])")
+        assert least_ms < wait_ms < least_ms * 1.12
     hide = """(hidden) => { Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
         document.dispatchEvent(new Event("visibilitychange")); return timers.size; }"""
     assert [await page.run(f"({hide})({hidden})") for hidden in ("true", "false")] == [0, 1]
@@ -300,6 +303,7 @@ async def test_plans_amounts_and_limits_read_as_a_customer_would_say_them(world)
         "Boost Add-on Trial Quantity: 2 Trial ends Mar 31",
         "AI credits Limit reached Resets Apr 10 10,000 of 10,000 credits used 0 left Up to",
         "Spend $0.0025025 of $9,223,372,036.854775806 used $9,223,372,036.852273306 left",
+        "120 of 2,100 used 2,000 left Includes 20 of earlier extra usage",
         "Projects Up to 10 Members 4 of 5 seats",
         "Model calls 1,001",
     )

@@ -6,7 +6,7 @@ import json
 
 import aiohttp
 import pytest
-from tests.screens.customer_scene import NOW, fill, serving, settings_of
+from tests.screens.customer_scene import NOW, define, fill, serving, settings_of
 
 from tallymark import AggType, Event, MetricSchema, PeriodType
 from tallymark_api import limits
@@ -136,3 +136,28 @@ async def test_a_payer_sees_the_usage_of_a_joined_account(world):
     await client.accounts.join("kiwi", into="acme")
     assert totals_of(await view(await client.keys.token("acme")))["tokens"] == ("6577", "4200")
     assert (await view(await client.keys.token("kiwi")))["account"] == "kiwi"
+
+
+@pytest.mark.long
+async def test_months_that_retention_has_deleted_leave_the_rest_of_the_view(tmp_path):
+    settings = settings_of(tmp_path, retain_daily_months=3, retain_months=13)
+    async with serving(settings) as (client, base), aiohttp.ClientSession(base) as session:
+        await define(client)
+        for _ in range(16):  # from February 2027 to May 2028
+            month = await client.advance_clock()
+            await client.ingest(Event("kiwi", "tokens", 7))
+            await client.advance_clock(months=1)
+            await client.close_bills(f"{month:%Y-%m}")
+        await client.advance_clock(days=2)
+        await client.advance_clock(days=2)
+        headers = {"Authorization": f"Bearer {await client.keys.token('kiwi')}"}
+
+        async def view(month):
+            params = {"at": f"{month}-15T00:00:00Z", "metrics": "tokens", "features": "credits"}
+            return await (await session.get("/v1/customer-view", params=params, headers=headers)).json()
+
+        [without_days] = (await view("2027-10"))["month"]["metrics"]
+        assert (without_days["total"], without_days["days"]) == ("7", [])
+        deleted = await view("2027-02")
+        assert (deleted["month"]["metrics"], len(deleted["features"])) == ([], 1)
+        assert "retain_months" in deleted["unanswered"]["tokens"]

@@ -94,6 +94,7 @@ function allowanceOf(words, { entitlement, caps, time_zone: zone }) {
   const some = (key, value) => Number(value) > 0 && words.say(key, { amount: words.amount(value, unit) });
   const isLimited = Number(amount) > 0;
   const isMissing = amount !== null && !isLimited && !allowed;
+  const isOver = Number(overage) > 0 && left !== null && !Number(left); // an upgrade doesn't repay overage
   const figure = isLimited
     ? words.say("usedOf", { used: words.bare(total, unit), amount: words.amount(amount, unit) })
     : words.say("used", { used: words.amount(total, unit) });
@@ -104,9 +105,9 @@ function allowanceOf(words, { entitlement, caps, time_zone: zone }) {
       facts(reset && words.say("resets", { date: words.moment(reset, words.date(reset, zone)) }))),
     h("div", {},
       h("p", { class: "split" }, h("strong", {}, figure),
-        h("span", { class: "soft" }, (Number(left) > 0 || !Number(overage)) && rest, " ", Number(overage) > 0 && badge(some("over", overage), "warn"))),
+        isOver ? badge(some("over", overage), "warn") : h("span", { class: "soft" }, rest)),
       isLimited && meter({ used, over: overage, held, left, isOpen: allowed }),
-      facts(some("rolledOver", rolled), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
+      facts(!isOver && some("overEarlier", overage), some("rolledOver", rolled), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
       estimateOf(words, entitlement, zone),
       caps.length > 0 && h("div", { class: "caps" }, caps.map((state) => capOf(words, unit, state)))));
 }

@@ -11,6 +11,7 @@ import { Wording } from "./wording.js";
 
 const ANSWER_MS = 30_000;
 const [RETRY_MS, RETRY_MS_MAX] = [2_000, 60_000]; // the wait doubles with each failure
+const [POLL_MS, POLL_MS_MAX] = [60_000, 300_000]; // the wait doubles with each read that finds no new usage
 const HALF_DAY_MS = 43_200_000;
 const QUERY = ["token", "server", "features", "metrics"]; // the settings that choose the data
 const PROPERTIES = Object.keys(SETTINGS);
@@ -18,6 +19,7 @@ const PROPERTIES = Object.keys(SETTINGS);
 const sheet = new CSSStyleSheet(); // unlike a style element, it needs no exception in a Content-Security-Policy
 sheet.replaceSync(STYLE);
 
+const usageIn = (view) => view && String([view.features.map(({ entitlement }) => entitlement.total_used), view.month.metrics.map(({ total }) => total)]);
 const backoffMs = (failures) => Math.min(RETRY_MS * 2 ** (failures - 1), RETRY_MS_MAX);
 
 class TallymarkUsage extends HTMLElement {
@@ -39,6 +41,7 @@ class TallymarkUsage extends HTMLElement {
   #readMs = 0; // when it arrived
   #at; // an instant in the chosen month; undefined: the present month
   #dueMs = 0; // when the next request is made
+  #idleReads = 0; // in a row that found no new usage
   #failures = 0; // requests in a row without a response
   #refusedTokens = 0; // in a row
   #complaint = ""; // the last one, which isn't repeated
@@ -74,7 +77,10 @@ class TallymarkUsage extends HTMLElement {
   connectedCallback() {
     this.#connection = new AbortController();
     const { signal } = this.#connection;
-    document.addEventListener("visibilitychange", () => this.#schedule(), { signal });
+    document.addEventListener("visibilitychange", () => {
+      this.#idleReads = 0;
+      this.#schedule(this.#state === "ready" ? this.#readMs + this.#intervalMs() : this.#dueMs);
+    }, { signal });
     addEventListener("online", () => this.#failures && this.#schedule(0), { signal });
     this.#render();
     this.#schedule();
@@ -124,7 +130,8 @@ class TallymarkUsage extends HTMLElement {
 
   /** Pages that were opened together don't stay in step. */
   #intervalMs() {
-    return this.#settings.refreshSeconds * 1_000 * (1 + Math.random() / 10);
+    const { refreshSeconds } = this.#settings;
+    return (refreshSeconds ? refreshSeconds * 1_000 : Math.min(POLL_MS * 2 ** this.#idleReads, POLL_MS_MAX)) * (1 + Math.random() / 10);
   }
 
   #schedule(dueMs = this.#dueMs) {
@@ -142,6 +149,7 @@ class TallymarkUsage extends HTMLElement {
     if (request !== this.#request) return;
     this.#request = undefined;
     if (status === 200) {
+      this.#idleReads = usageIn(body) === usageIn(this.#view) ? this.#idleReads + 1 : 0;
       [this.#state, this.#view, this.#readMs, this.#failures, this.#refusedTokens] = ["ready", body, Date.now(), 0, 0];
       if (!body.month.later) this.#at = undefined;
       this.#complain(Object.entries(body.unanswered).map(([code, reason]) => `${code} can't be shown: ${reason}`).join("; "));

@@ -37,6 +37,7 @@ export const LABELS = {
   upTo: "Up to {amount}",
   left: "{amount} left",
   over: "{amount} over",
+  overEarlier: "Includes {amount} of earlier extra usage",
   reserved: "{amount} reserved",
   rolledOver: "Includes {amount} rolled over",
   resets: "Resets {date}",

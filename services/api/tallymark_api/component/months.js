@@ -46,8 +46,8 @@ function metricOf(words, { metric, total, total_before: before, time_zone: zone,
     h("h3", {}, name),
     h("p", { class: "figure" }, words.total(total)),
     facts(before !== null && words.say("monthBefore", { amount: words.total(before) })),
-    chartOf(words, name, dated),
-    h("details", {}, h("summary", {}, words.say("table")),
+    days.length > 0 && chartOf(words, name, dated),
+    days.length > 0 && h("details", {}, h("summary", {}, words.say("table")),
       tableOf([words.say("day"), name], dated.filter(({ isPast }) => isPast).map(({ date, total: amount }) => [date, words.total(amount)]))));
 }
 
@@ -89,7 +89,7 @@ function billOf(words, { state, period, plans, usage, features, adjustments }) {
 }
 
 /** Returns the month's heading with its two buttons, a card for each metric, and the bill. */
-export function monthOf(words, { month, as_of: now }) {
+export function monthOf(words, { month, as_of: now, unanswered }) {
   const { period, time_zone: zone, is_calendar: isCalendar, metrics, bill, later } = month;
   if (!metrics.length && !bill && !later) return null;
   const arrow = (key) => h("button", { type: "button", "data-month": month[key], "aria-label": words.say(key), "aria-disabled": !month[key] && "true" },
@@ -98,6 +98,6 @@ export function monthOf(words, { month, as_of: now }) {
     h("div", { class: "month" }, h("h2", { "aria-live": "polite" }, isCalendar ? words.month(period, zone) : words.days(period)), arrow("earlier"), arrow("later")),
     metrics.length > 0 && h("div", { class: "metrics" }, metrics.map((one) => metricOf(words, one, Date.parse(now)))),
     bill && billOf(words, bill),
-    !metrics.length && !bill && h("p", { class: "card message" }, words.say("noUsage")),
+    !metrics.length && !bill && h("p", { class: "card message" }, words.say(Object.keys(unanswered).length ? "incomplete" : "noUsage")),
   ];
 }

@@ -5,7 +5,7 @@ import { LABELS } from "./labels.js";
 const TOKEN = /^tmc_[\x21-\x7e]+$/;
 const SCHEMES = new Set(["https:", "http:", "mailto:"]);
 const NAME_LABEL = /^(plan|feature|metric|cap|unit|property)\../;
-const [REFRESH_SECONDS, REFRESH_SECONDS_MIN, REFRESH_SECONDS_MAX] = [60, 5, 86_400];
+const [REFRESH_SECONDS_MIN, REFRESH_SECONDS_MAX] = [5, 86_400];
 
 export const complain = (text) => console.error(`<tallymark-usage>: ${text}`);
 
@@ -47,7 +47,7 @@ export const SETTINGS = {
     const url = new URL(given, document.baseURI);
     return SCHEMES.has(url.protocol) ? url.href : refuse("it must be an https, http or mailto address");
   }],
-  refreshSeconds: [REFRESH_SECONDS, (given) => (given >= REFRESH_SECONDS_MIN && given <= REFRESH_SECONDS_MAX
+  refreshSeconds: [undefined, (given) => (given >= REFRESH_SECONDS_MIN && given <= REFRESH_SECONDS_MAX
     ? Number(given) : refuse(`it must be from ${REFRESH_SECONDS_MIN} to ${REFRESH_SECONDS_MAX}`))],
 };
 

@@ -36,8 +36,8 @@ h2, h3, strong { font-weight: 600; }
 .message { padding-block: 2.5em; text-align: center; }
 .notice { padding: .75em 1.5em; border: 1px solid color-mix(in srgb, var(--warn) 45%, transparent); border-radius: var(--radius); background: color-mix(in srgb, var(--warn) 10%, var(--paper)); }
 .status:empty { position: absolute; }
-.badge { display: inline-flex; align-items: center; gap: .45em; padding: .05em .65em; border-radius: 1em; background: var(--tint); font-size: .86em; font-weight: 500; }
-.badge:is(.warn, .bad, .good, .off)::before { content: ""; flex: none; width: .5em; height: .5em; border-radius: 50%; background: var(--tone); }
+.badge { display: inline-block; padding: .05em .65em; border-radius: 1em; background: var(--tint); font-size: .86em; font-weight: 500; }
+.badge:is(.warn, .bad, .good, .off)::before { content: ""; display: inline-block; width: .5em; height: .5em; margin-inline-end: .45em; vertical-align: .1em; border-radius: 50%; background: var(--tone); }
 .warn { --tone: var(--warn); } .bad { --tone: var(--bad); } .good { --tone: var(--good); } .off { --tone: var(--line); }
 .badge:is(.warn, .bad, .good) { background: color-mix(in srgb, var(--tone) 14%, transparent); }
 

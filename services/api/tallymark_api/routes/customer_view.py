@@ -6,8 +6,8 @@ only for the plans, features and metrics that the response names anyway.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated, Final, Literal
+from collections.abc import Awaitable, Sequence
+from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -36,7 +36,10 @@ from tallymark_protocol.periods.instants import SECOND_NS, instant_of_argument, 
 from tallymark_protocol.periods.zones import transitions
 from tallymark_protocol.rules.access import Right, covers_feature, hide_others
 
+T = TypeVar("T")
+
 _DAY_NS: Final = 86_400 * SECOND_NS
+_BILL: Final = "the bill"  # its key in `unanswered`, which no code can be
 _UNKNOWN: Final = "it doesn't exist, or the key doesn't cover it"
 
 
@@ -74,7 +77,7 @@ class MetricView(msgspec.Struct, frozen=True, kw_only=True):
     metric: str
     total: str | None
     total_before: Annotated[str | None, Meta(description="In the month before; null: unknown.")]
-    days: list[UsageRow]
+    days: Annotated[list[UsageRow], Meta(description="Empty if retention has deleted the daily totals.")]
     time_zone: str
 
 
@@ -164,6 +167,16 @@ class _ViewReader:
             unanswered=self._unanswered,
         )
 
+    async def _unless_refused(self, reading: Awaitable[T], code: str = "") -> T | None:
+        """Return a part of the view; None if it is refused, such as by retention. With a code, note the reason."""
+        try:
+            return await reading
+        except (InvalidRequestError, NotFoundError, NotAllowedError) as error:
+            if code:
+                hide_others(error, self._grants.metrics)
+                self._unanswered[code] = error.message
+            return None
+
     async def _subscriptions(self) -> list[SubscriptionDocument]:
         if self._grants.metrics is not None:
             return []
@@ -245,9 +258,11 @@ class _ViewReader:
             await self._client._registered_number(self._account, limits.CALL_SECONDS),
             covered=None if covered is None else sorted(covered),
         )
-        page = await bill_page(self._client, asked, limits.CALL_SECONDS)
+        page = await self._unless_refused(bill_page(self._client, asked, limits.CALL_SECONDS), _BILL)
+        if page is None:
+            return []
         if page.unanswered:
-            self._unanswered["the bill"] = page.unanswered[0].reason
+            self._unanswered[_BILL] = page.unanswered[0].reason
         return list(bills_of(page))
 
     async def _month(self) -> MonthView:
@@ -289,26 +304,20 @@ class _ViewReader:
     ) -> MetricView | None:
         """Return a metric's month; None if it can't be read, or is neither named nor used."""
         client, account, code = self._client, self._account, schema.code
-        try:
-            earlier = (await client.query(account, code, before)).value
-        except (InvalidRequestError, NotFoundError, NotAllowedError):  # such as by retention
-            earlier = None
-        try:
-            totals = (await client.query(account, code, period)).value
-            if self._metrics is None and not totals.has_usage and not (earlier and earlier.has_usage):
-                return None
-            series = await client.series(account, code, period, time_zone=zone)
-        except (InvalidRequestError, NotFoundError, NotAllowedError) as error:
-            hide_others(error, self._grants.metrics)
-            self._unanswered[code] = error.message
+        found = await self._unless_refused(client.query(account, code, period), code)
+        earlier = await self._unless_refused(client.query(account, code, before))
+        if found is None:
             return None
+        if self._metrics is None and not any(one and one.value.has_usage for one in (found, earlier)):
+            return None
+        series = await self._unless_refused(client.series(account, code, period, time_zone=zone))
         return MetricView(
             metric=code,
-            total=values.text_of(totals.total),
-            total_before=None if earlier is None else values.text_of(earlier.total),
+            total=values.text_of(found.value.total),
+            total_before=None if earlier is None else values.text_of(earlier.value.total),
             days=[
                 UsageRow(total=values.text_of(one.total), count=one.count, period=interval(day))
-                for day, one in series
+                for day, one in series or ()
             ],
             time_zone=zone,
         )
