@@ -133,6 +133,7 @@ RULES = {
     "POST /v1/plans/{code}/migrate": Rule(
         "m+c", "", "/v1/plans/pro/migrate", {}, lambda c: c.plans.migrate("pro")
     ),
+    "POST /v1/what-if": Rule("r", "", "", {"plan": {"code": "pro"}}, lambda c: c.plans.what_if(Plan("pro"))),
     "GET /v1/subscriber-counts": Rule("rm", "", "", None, lambda c: c.plans.subscriber_counts()),
     "GET /v1/subscribers": Rule("r", "", "", None, lambda c: c.plans._page(None, "", None)),
     "POST /v1/subscriptions": Rule(

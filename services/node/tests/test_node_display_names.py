@@ -133,6 +133,16 @@ def test_names_over_http(api, code):
     assert state["cap"]["name"] == "Daily limit"
 
 
+def test_a_plan_keeps_the_names_that_a_request_leaves_out(api, code):
+    plan = api("GET", f"/v1/plans/{code}")[1]
+    (hourly,) = plan["features"][code]["caps"]
+    del hourly["name"]
+    changed = api("PUT", f"/v1/plans/{code}", plan | {"description": "changed"})[1]
+    assert changed["features"][code]["caps"] == [hourly | {"name": HOURLY.name}]
+    changed["features"][code]["caps"] = [hourly | {"name": ""}]
+    assert api("PUT", f"/v1/plans/{code}", changed)[1]["features"][code]["caps"] == [hourly]
+
+
 def words(result):
     return " ".join(result.stdout.split())
 
