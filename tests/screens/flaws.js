@@ -26,7 +26,7 @@
     const isBroken = new Set([...range.getClientRects()].map((box) => box.top)).size > 1; // a styled first letter has a box of its own
     if (isBroken && /^[\d.,]+$/.test(text)) flaws.add(`the number "${text}" is broken`);
     if (isBroken && /^\w{1,13}$/.test(text)) flaws.add(`the word "${text}" is broken`);
-    const frame = element.closest(".scroll, section, dialog, header, main").getBoundingClientRect();
+    const frame = element.closest(".sideways > table, .scroll, section, dialog, header, main").getBoundingClientRect();
     for (const box of range.getClientRects()) {
       if (box.right > frame.right + 1 || box.left < frame.left - 1) flaws.add(`"${text}" is cut, or leaves its frame`);
       if (box.width > 1) boxes.push({ text, box });

@@ -38,15 +38,15 @@ async def test_support_finds_a_member_and_raises_adds_and_removes_caps(world):
     for words in (
         "116\t0\t784",
         "the 10 of 12 with the most usage",
-        "take\tthe cap member",
+        "The cap member was used up, and the call needed 1.",
         f"100% of the cap member for {SCRIPT}",
     ):
         assert words in text
-    assert "member-2" not in text.partition("Refusals")[0]
+    assert "member-2" not in text.partition("Latest events")[0]
     await page.fill("value", "member-2")
     await page.run("document.querySelector('[name=value]').form.requestSubmit()")
     await page.text_with("member-2")
-    await submit(page, "Set its amount", "Change the cap", {"amount": "70", "ends": "2126-01-01"})
+    await submit(page, "Set its amount", "Change the cap", {"amount": "70", "ends": "2125-12-31"})
     assert "from 50 to 70 for member member-2" in await confirm(page, "Change the cap")
     raised = (await caps_of(client))["member", "account"]
     assert raised.cap == msgspec.structs.replace(MEMBER, amounts={"member-2": 70})

@@ -39,8 +39,9 @@ SCREENS = [
     f"accounts/{ACCOUNT}",
 ]
 OF_USAGE = ["metrics/tokens", f"accounts/{ACCOUNT}/tokens", f"events?account={ACCOUNT}"]
-OF_PLANS = ["plans/team", f"accounts/{sample.ACCOUNTS[1]}", f"bills/{sample.ACCOUNTS[1]}"]
+OF_PLANS = ["plans/team", "bills", f"accounts/{sample.ACCOUNTS[1]}", f"bills/{sample.ACCOUNTS[1]}"]
 CLOSE = "document.querySelector('dialog')?.close()"
+OPENERS = "[...document.querySelectorAll('[data-opens]')]"
 UNFOLD = "document.querySelectorAll('details:not(.arrival), .arrival:first-child').forEach((one) => { one.open = true; })"
 
 
@@ -60,14 +61,34 @@ async def opened(page):
         await page.settled()
 
 
+async def open_dialog(page, name):
+    """Open a dialog in place of any other, by the text or the id of its button."""
+    await page.run(CLOSE)
+    await page.run(
+        f"{OPENERS}.find((one) => [one.textContent, one.dataset.opens].includes({json.dumps(name)})).click()"
+    )
+    await opened(page)
+
+
 async def each_dialog(page):
-    """Open the dialog of each kind of button in turn, and yield its title."""
-    openers = "[...document.querySelectorAll('[data-opens]')]"
-    for text in dict.fromkeys(await page.run(f"{openers}.map((one) => one.textContent)")):
-        await page.run(f"{openers}.find((one) => one.textContent === {json.dumps(text)}).click()")
-        await opened(page)
-        yield text
-        await page.run(CLOSE)
+    """Open a dialog of each kind in turn, and yield its id."""
+    found = await page.run(
+        f"{OPENERS}.map((one) => [one.closest('section').firstChild.textContent, one.textContent, one.dataset.opens])"
+    )
+    for name in {(section, text): name for section, text, name in found}.values():
+        await open_dialog(page, name)
+        yield name
+    await page.run(CLOSE)
+
+
+async def violations_of(page):
+    """Return what axe finds on a phone and on a desk, in both themes."""
+    found = []
+    await page.run(UNFOLD)
+    for width, theme in itertools.product((390, 1_280), ("light", "dark")):
+        await page.resize(width, theme=theme)
+        found += [f"{width} px, {theme}: {one}" for one in await page.violations()]
+    return found
 
 
 async def check_looks(page, node, addresses):
@@ -78,8 +99,6 @@ async def check_looks(page, node, addresses):
         await page.settled()
         assert not await page.run("document.querySelector('main p.bad:not(:empty)')?.textContent"), address
         flaws += [f"{address:.40}, {flaw}" for flaw in await flaws_of(page)]
-        async for title in each_dialog(page):
-            flaws += [f"{address:.40}, {title}, {flaw}" for flaw in await flaws_of(page)]
     assert not flaws, "\n".join(flaws)
     assert page.errors == []
 
@@ -113,6 +132,33 @@ async def test_every_full_screen_looks_right(world, unused_tcp_port):
     sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
     screens = [*SCREENS, *OF_USAGE, *OF_PLANS, f"webhooks/{hook.id}", f"senders/{sender.id}"]
     await check_looks(page, node, [f"#/{screen}" for screen in screens])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_axe_finds_nothing_serious_on_any_screen_or_in_any_dialog(world, unused_tcp_port, is_full):
+    """The dialogs have no flaws either."""
+    node, client, page = world
+    screens, found = SCREENS, []
+    if is_full:
+        await sample.fill(client)
+        nobody = f"http://127.0.0.1:{unused_tcp_port}/"
+        hook = await client.webhooks.create(nobody)
+        sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
+        screens = [*SCREENS, *OF_USAGE, *OF_PLANS, f"webhooks/{hook.id}", f"senders/{sender.id}"]
+    for screen in screens:
+        await page.go(f"http://{node.api_address}/#/{screen}")
+        found += [f"{screen}, {one}" for one in await violations_of(page)]
+        if is_full:
+            async for name in each_dialog(page):
+                found += [
+                    f"{screen}, {name}, {one}" for one in await violations_of(page) + await flaws_of(page)
+                ]
+    await client.keys.require()
+    await page.call("Page.reload")
+    await page.text_with("Sign in")
+    found += await violations_of(page)
+    assert not found, "\n".join(found)
 
 
 def early_changes(folder):

@@ -26,7 +26,7 @@ from tallymark_node.config import Settings
 
 from .browser import browser
 from .customer_scene import shown
-from .test_looks import ADMIN, CLOSE, flaws_of
+from .test_looks import ADMIN, flaws_of, open_dialog
 
 pytestmark = pytest.mark.ci
 
@@ -55,9 +55,7 @@ async def world(tmp_path):
 
 async def submit(page, opener, button, values=None):
     """Open a form in place of any other, fill it in, and ask for its preview. True ticks a checkbox."""
-    await page.run(CLOSE)
-    await page.click(opener)
-    await page.text_with("You will see what changes")
+    await open_dialog(page, opener)
     for name, value in (values or {}).items():
         if value is True:
             await page.run(f"""document.querySelector({json.dumps(f'{OPEN} [name="{name}"]')}).click()""")

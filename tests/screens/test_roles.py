@@ -25,7 +25,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.disk import RealDisk
 
 from .browser import SAVED, browser
-from .test_looks import ADMIN, CLOSE, flaws_of, opened
+from .test_looks import ADMIN, flaws_of, open_dialog
 
 pytestmark = pytest.mark.ci
 
@@ -189,7 +189,7 @@ async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
     totals = {line.split(",")[0]: line.split(",")[-2] for line in lines}
     assert totals == {"account": "total", "globex": "29", "'=acme": "330", "own": "7"}
     await page.click("The bills of April 2025")
-    assert "own\tended, not closed\tgb 7" in await page.text_with("ended, not closed")
+    assert "own\t–\t7\tnot closed" in await page.text_with("not closed")
     await client.close_bills("2025-04")
     for account, total in (("%3Dacme", "3300"), ("own", "70")):
         await page.go(f"{base}#/bills/{account}?period=2025-04")
@@ -209,7 +209,7 @@ async def test_finance_closes_a_month_corrects_a_day_and_sees_the_credit(world):
             for day, again in ((3, 0), (10, 0), (10, 1))
         ]
     )
-    assert "acme\tended, not closed\tgb 30" in await page.go(f"{base}#/bills?period=2025-04")
+    assert "acme\t30\tnot closed" in await page.go(f"{base}#/bills?period=2025-04")
     await page.click("Close the month")
     await page.click("Yes, close the month")
     await page.text_with("Closed 1 bill.")
@@ -263,19 +263,17 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
 
     titles = {
         "Create the metric": "New metric",
-        "Change the metric": "Change the metric gb",
+        "Change the metric": "metric gb",
         "Add the threshold": "New threshold",
         "Create the feature": "New feature",
-        "Change the feature": "Change the feature storage",
+        "Change the feature": "feature storage",
         "Grant the amount": "New grant",
         "Create the sender": "New sender",
     }
 
     async def submit(text, **values):
         """Close all forms, open one anew, and fill it in."""
-        await page.run(CLOSE)
-        await page.run(f"""document.querySelector('[data-opens="{titles[text]}"]').click()""")
-        await opened(page)
+        await open_dialog(page, titles[text])
         for name, value in values.items():
             await page.fill(name, value, "dialog")
         await page.click(text)
@@ -320,7 +318,9 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
     await page.call("Page.reload")
     await page.text_with("storage")
     asked = await submit("Change the feature", amount="50")
-    assert "20 each month, soft limit with up to 7 over → 50 each month, soft limit with up to 7" in asked
+    assert (
+        "20 each month, soft limit with up to 7 of overage → 50 each month, soft limit with up to 7" in asked
+    )
     await confirm("Change the feature")
     assert (await client.entitlement("new", "storage")).left == 500
     await undo()

@@ -365,12 +365,12 @@ async def test_an_accounts_plan_is_shown_by_its_own_month(node):
         await page.load(f"http://{node.api_address}/#/accounts/kiwi")
         text = " ".join((await page.text_with("987")).split())
         for words in (
-            "Soft limit, up to 200 over",
+            "Soft limit, up to 200 of overage",
             "day 17, Pacific/Auckland",
             "-16 623 500 123",
             "-16 41 41 0",
-            "take the limit 987 0 123",
-            "80%, 0 left",
+            "The allowance was used up, and the call needed 987. The overage was 123 already.",
+            "80% of the allowance, 0 left",
         ):
             assert words in text
         secret = (await client.keys.create("page", ["read"])).secret

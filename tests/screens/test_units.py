@@ -41,14 +41,13 @@ async def test_amounts_read_as_dollars_and_the_form_keeps_the_unit(world):
         "$0.0025025 of $7.50 used",
         "ai: $6.00 every",
         "$2.50 once",
-        "\t$10.00\t",
+        "the call needed $10.00",
     ):
         assert words in text
     assert "\t$0.0025025\t$0.0025025\t$0.00" in await page.go(f"{base}#/bills/acme")
     (bill,) = [one async for one in client.bills("current", account="acme")]
     text = await page.go(f"{base}#/bills?period={bill.month}")
-    assert "Cost of ai" in text
-    assert "\t$0.0025025\t" in text
+    assert "\t$0.0025025\t$0.00\t" in text
     assert "$0.0025025\t$7.50" in await page.go(f"{base}#/customers?feature=ai")
     await page.run(SAVED)
     await page.click("Save as CSV")

@@ -2,7 +2,7 @@
 
 import { adjustments, correctionForm, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
-import { allowance } from "./allowances.js";
+import { allowance, switches } from "./allowances.js";
 import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike, unitsOf } from "./api.js";
 import { capSection } from "./caps.js";
 import { sparkline } from "./chart.js";
@@ -10,12 +10,14 @@ import { nowMs } from "./clock.js";
 import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
 import { offer } from "./dialogs.js";
-import { amountCell, h, link, moment, table } from "./elements.js";
+import { amountCell, h, link, table } from "./elements.js";
 import { eventList } from "./events.js";
-import { billingStart, change, day, dayInWords, difference, number, time } from "./format.js";
+import { billingStart, change, day, difference, number } from "./format.js";
 import { grantSection } from "./grants.js";
 import { latestEvents } from "./log.js";
+import { metricLink, named, titleOf } from "./names.js";
 import { act, each, input, live } from "./parts.js";
+import { refusalSection } from "./refusals.js";
 import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf, thisMonth } from "./spans.js";
 import { subscriptionSection } from "./subscriptions.js";
 import { breakdowns, course, hasUsage, shownSpan, totals } from "./usage.js";
@@ -33,7 +35,7 @@ async function usage(account, settings) {
     const spans = [own, before(own, metric.time_zone), isPart && spanOf(later(own.period, -1))].filter(Boolean);
     const [now, then, all] = await Promise.all(spans.map((one) => ask("/v1/usage", { account, metric: metric.code, ...asked(one) })));
     if (!hasUsage(now) && !hasUsage(all ?? then)) return null;
-    return [link(["accounts", account, metric.code], metric.code, own.settings), now.total, ...(isPart ? [all.total] : []), then.total, difference(now.total, then.total), change(now.total, then.total), sparkline(await course(metric, account, own))];
+    return [metricLink(metric.code, own.settings, ["accounts", account, metric.code]), now.total, ...(isPart ? [all.total] : []), then.total, difference(now.total, then.total), change(now.total, then.total), sparkline(await course(metric, account, own))];
   });
   const columns = [["metric", false], [span.name, "mixed"], ...(isPart ? [[whole.name, "mixed", false, true]] : []), [earlier.name, "mixed"], ["difference", "mixed", false, true], ["%", true, true], ["", false, true, true]];
   const found = rows.filter(Boolean);
@@ -47,7 +49,7 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
   const to = daysLater(day(nowMs(), zone), 1);
   const courses = await each(draws, ({ metric }) => ask("/v1/usage", { account, metric, from: daysLater(to, -CURVE_DAYS), to, by: "day" }));
   const bars = courses[0].rows.map((_, place) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[place]?.total ?? 0), 0) }));
-  return [sparkline(bars), h("p", { class: "soft" }, `the last ${CURVE_DAYS} days`)];
+  return [sparkline(bars), h("p", { class: "soft" }, `Usage on the last ${CURVE_DAYS} days`)];
 }
 
 /** Returns what an account has used of some features in its last months, the newest first. */
@@ -57,20 +59,9 @@ async function months(account, features, billing) {
     // A feature from a release that kept no months has none.
     const found = await ask("/v1/feature-usage", { account, feature: code, from, to }).catch((error) => (error.status === 400 ? { months: [] } : Promise.reject(error)));
     const zone = billing.time_zone ?? own;
-    return found.months.filter((one) => Number(one.used)).reverse().map((one) => [code, days(one.period, zone), ...[one.used, one.included, one.over].map((amount) => amountCell(amount, unit?.name))]);
+    return found.months.filter((one) => Number(one.used)).reverse().map((one) => [named("feature", code), days(one.period, zone), ...[one.used, one.included, one.over].map((amount) => amountCell(amount, unit?.name))]);
   });
-  return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["over", true]], rows.flat(), "No feature was used in the last year.", `${account} months`)];
-}
-
-/** Returns an account's latest refusals. */
-async function refusals(account, features, billing) {
-  const found = await each(features, ({ code }) => ask("/v1/refusals", { account, feature: code }));
-  const [zone, unitOf] = [billing.time_zone ?? "UTC", unitsOf(features)];
-  const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.cap ? `the cap ${one.cap}` : "the limit",
-    ...[one.amount, one.left, one.over].map((amount) => amountCell(amount, unitOf(feature)))]));
-  const since = found.map((one) => one.since).sort().at(-1);
-  return [table([["time", false], ["feature", false], ["call", false], ["refused by", false], ["requested", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
-    found.filter((one) => one.count).map((one) => h("p", { class: "soft" }, `${one.feature}: ${number(String(one.count))} refused since ${time(one.since, zone)}.`))];
+  return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["overage", true]], rows.flat(), "No feature was used in the last year.", `${account} months`)];
 }
 
 /** Returns a section that makes a link to the customer's own page. Only a key can issue its token. */
@@ -113,23 +104,24 @@ export async function account([name], settings) {
     may("credit", { account: name }), allFeatures().catch(unless([])), ask("/v1/billing", { account: name }).catch(unless({})), joins(name), shownSpan(settings, metrics, name),
   ]);
   const drawn = features.filter((one) => one.draws.length);
-  const timeOf = (feature) => (instant) => dayInWords(instant, billing.time_zone ?? feature.time_zone);
+  const zoneOf = (code) => billing.time_zone ?? drawn.find((one) => one.code === code).time_zone;
+  const others = features.filter((one) => !one.draws.length);
   const hasNone = isEmpty && !joined.some(Boolean);
-  const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
-  const viewer = { account: name, isCustomer: false, maySet: mayCredit, timeOf: dayInWords, unitOf: unitsOf(features), zoneOf: (code) => billing.time_zone ?? drawn.find((one) => one.code === code).time_zone };
-  const [capped, subscribed, granted] = await Promise.all([
-    drawn.length > 0 && capSection(viewer, drawn.map(({ code }) => code)), subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing),
-  ]);
+  const tiles = features.length > 0 && h("div", { class: "tiles large wide", hidden: hasNone },
+    drawn.map((one) => allowance(name, one.code, zoneOf(one.code), () => curve(name, one, metrics))), others.length > 0 && switches(name, others));
+  const refused = drawn.length > 0 && refusalSection(name, drawn, billing.time_zone ?? "UTC");
+  const capped = drawn.length > 0 && capSection({ account: name, maySet: mayCredit, unitOf: unitsOf(features), zoneOf }, drawn.map(({ code }) => code));
+  const [subscribed, granted] = await Promise.all([subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing)]);
   return [name,
     h("h1", {}, name, h("small", {}, `Usage in ${note} `, billing.day && billingStart(billing.day, billing.time_of_day, billing.time_zone) !== "day 1, UTC" && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
     hasNone && withoutUsage(name, tiles),
     ...joined,
     tiles,
+    refused,
     subscribed,
     capped,
     spanLinks(span, "UTC", ["accounts", name]),
     live("Usage", () => usage(name, new URLSearchParams(span.settings)), { class: "wide" }),
-    drawn.length > 0 && live("Refusals", () => refusals(name, drawn, billing), { class: "wide" }),
     live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
     latestEvents("Latest events", { account: name, limit: LINES }),
     drawn.length > 0 && live("Billing months", () => months(name, drawn, billing), { class: "wide" }),
@@ -146,8 +138,8 @@ export async function accountMetric([name, code], settings) {
   const list = h("div", {}, eventList(name, code, span));
   const events = h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), list);
   offer(events, correctionForm(metric, name, span, () => list.replaceChildren(...eventList(name, code, span))));
-  return [`${name}, ${code}`,
-    h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days in ${metric.time_zone}`,
+  return [`${name}, ${titleOf("metric", code)}`,
+    h("h1", {}, link(["accounts", name], name), h("small", {}, metricLink(code), ` — days in ${metric.time_zone}`,
       billing.day && [`. The account's billing months start on ${billingStart(billing.day, billing.time_of_day, billing.time_zone)}, so `, link(["bills", name], "its bills"), " may have different totals"])),
     spanLinks(span, metric.time_zone, screen),
     totals(metric, name, span, screen),

@@ -1,30 +1,40 @@
-// The alerts screen: totals and features that reached an alert threshold.
+// The alerts screen: totals and features that reached an alert threshold, and accounts that are on course to run out.
 
-import { ask, metricOf, unitsOf } from "./api.js";
+import { allFeatures, ask, ifForbidden, metricOf, unitsOf } from "./api.js";
 import { nowMs } from "./clock.js";
-import { amountCell, h, link, moment, table } from "./elements.js";
-import { inUnit, time } from "./format.js";
+import { amountCell, badge, h, link, moment, table } from "./elements.js";
+import { day, inUnit, number, time } from "./format.js";
+import { capWith, capsOf } from "./holdings.js";
+import { metricLink, named } from "./names.js";
 import { live } from "./parts.js";
 import { days } from "./spans.js";
 
 const [DAYS, READ_MAX] = [30, 10_000];
 
-/** Returns the cells that say what an alert is about, from its metric or feature on. */
-function cells(alert, zone, unit) {
-  const period = alert.period.end ? days(alert.period, zone) : "its lifetime";
-  if (!alert.feature) return [link(["accounts", alert.account, alert.metric], alert.metric), alert.threshold, alert.threshold_value, alert.value, period];
+/** Returns in words what has happened. `cap` names the cap of the alert, if it has one. */
+function eventOf(alert, { zone, unit, cap }) {
+  if (!alert.feature) return `Reached the threshold ${alert.threshold}, at ${number(alert.threshold_value)}`;
   const left = alert.left === null ? "" : `, ${inUnit(alert.left, unit)} left`;
-  const cap = alert.cap ? ` of the cap ${alert.cap}${alert.cap_value ? ` for ${alert.cap_value}` : ""}` : "";
-  const window = alert.cap && `until ${time(alert.period.end, zone).slice(0, -3)}`; // a cap's window may be shorter than a day
-  return [link(["accounts", alert.account], alert.feature), `${alert.threshold}${cap}${left}`, amountCell(alert.threshold_value, unit), amountCell(alert.used, unit), window || period];
+  if (alert.runs_out_at) return h("span", {}, `On course to run out around ${day(alert.runs_out_at, zone)}${left} `, badge("estimate", "plain"));
+  if (alert.threshold === "below") return `Fell below ${inUnit(alert.threshold_value, unit)}${left}`;
+  return `Reached ${alert.threshold} of the ${cap ? `cap ${cap}${alert.cap_value ? ` for ${alert.cap_value}` : ""}` : "allowance"}${left}`;
 }
 
-/** Returns the zone of an alert's days, and its unit. A feature's alert is about the account's billing month, if it has one. `known` keeps answers. */
-async function zoneAndUnit({ account, feature, metric }, known) {
-  if (!feature) return [(await metricOf(metric)).time_zone];
-  const once = (path, parameters) => (known[JSON.stringify([path, parameters])] ??= ask(path, parameters));
-  const [billing, { features }] = await Promise.all([once("/v1/billing", { account }), once("/v1/features")]);
-  return [billing.time_zone ?? features.find((one) => one.code === feature)?.time_zone ?? "UTC", unitsOf(features)(feature)];
+/** Returns the cells that say what an alert is about, from its metric or feature on. */
+function cells(alert, about) {
+  const { account, feature, metric, period } = alert;
+  const subject = feature ? link(["accounts", account], named("feature", feature)) : metricLink(metric, {}, ["accounts", account, metric]);
+  return [subject, eventOf(alert, about), feature ? amountCell(alert.used, about.unit) : alert.value, period.end ? days(period, about.zone) : "its lifetime"];
+}
+
+/** Returns the `zone` of an alert's days, its `unit`, and the name of its `cap`. A feature's alert is about the account's billing month, if it has one. `known` keeps answers. */
+async function aboutOf({ account, feature, metric, cap }, known) {
+  if (!feature) return { zone: (await metricOf(metric)).time_zone };
+  const once = (name, read) => (known[JSON.stringify(name)] ??= read());
+  const [billing, features, caps] = await Promise.all([
+    once(["billing", account], () => ask("/v1/billing", { account })), once("features", allFeatures), cap && once(["caps", account], () => capsOf(account).catch(ifForbidden([]))),
+  ]);
+  return { zone: billing.time_zone ?? features.find((one) => one.code === feature)?.time_zone ?? "UTC", unit: unitsOf(features)(feature), cap: cap && (capWith(caps, feature, cap)?.name || cap) };
 }
 
 /** Returns an account's alerts of the last days, the newest first. */
@@ -45,13 +55,20 @@ export async function latestAlerts({ account, limit = 200 } = {}) {
   const found = account ? await alertsOf(account) : (await ask("/v1/alerts/latest", { limit })).alerts;
   const known = {};
   const rows = await Promise.all(found.slice(0, limit).map(async (alert) => {
-    const [zone, unit] = await zoneAndUnit(alert, known);
-    return [moment(alert.triggered_at, time(alert.triggered_at, zone)), ...(account ? [] : [link(["accounts", alert.account], alert.account)]), ...cells(alert, zone, unit)];
+    const about = await aboutOf(alert, known);
+    return [moment(alert.triggered_at, time(alert.triggered_at, about.zone)), ...(account ? [] : [link(["accounts", alert.account], alert.account)]), ...cells(alert, about)];
   }));
-  return [table([["time", false], ...(account ? [] : [["account", false]]), ["metric", false], ["threshold", false], ["at", true], ["total then", true], ["in", false, false, true]], rows, account ? `No alerts in the last ${DAYS} days.` : "No alerts yet.", "alerts")];
+  return [table([["time", false], ...(account ? [] : [["account", false]]), ["about", false], ["what happened", false], ["total then", "mixed"], ["period", false, false, true]],
+    rows, account ? `No alerts in the last ${DAYS} days.` : "No alerts yet.", "alerts")];
 }
 
 /** The alerts of all accounts. */
 export async function alerts() {
-  return ["Alerts", h("h1", {}, "Alerts"), live("Newest first", () => latestAlerts(), { class: "wide" })];
+  const kind = (name, text) => h("div", {}, h("dt", {}, name), h("dd", {}, text));
+  return ["Alerts",
+    h("h1", {}, "Alerts", h("small", {}, "You set alerts with ", link(["plans"], "features and metrics"), ", and ", link(["webhooks"], "webhooks"), " deliver them.")),
+    h("section", { class: "wide" }, h("dl", { class: "kinds" },
+      kind("Reached, or fell below", "An account's usage has reached a threshold of a metric, an allowance or a cap, or little is left."),
+      kind("On course to run out", "At its recent pace, an account will use its allowance up before the allowance resets. This is an estimate, raised once in each window, for features that ask for it."))),
+    live("Newest first", () => latestAlerts(), { class: "wide" })];
 }

@@ -1,15 +1,17 @@
 // The bill screens: reviewing and closing a month's bills, and one account's bill.
 
 import { allFeatures, allMetrics, ask, textOf } from "./api.js";
-import { amountCell, h, link, saveText, table } from "./elements.js";
-import { day, inUnit, isCurrency, many, number, sum } from "./format.js";
+import { amountCell, empty, h, link, saveText, table } from "./elements.js";
+import { day, lastDay, many, number, sum } from "./format.js";
 import { invoices } from "./invoices.js";
 import { linesOf, stateOf } from "./lines.js";
+import { metricLink, titleOf } from "./names.js";
 import { act, changing, live, sure } from "./parts.js";
 import { daysLater, later, nameOf, spanOf, thisMonth } from "./spans.js";
 import { planInWords } from "./terms.js";
 
 const LISTED = 200; // bills, at least
+const ADDING = ["count", "sum", "time_sum"]; // aggregations
 
 const monthOf = (settings, otherwise) => (/^\d{4}-(0[1-9]|1[0-2])$/.test(settings.get("period") ?? "") ? settings.get("period") : otherwise);
 
@@ -17,6 +19,39 @@ const monthLinks = (parts, period) => h("nav", { class: "row wide", "aria-label"
   link(parts, "←", { period: later(period, -1) }, { class: "step", "aria-label": `Before ${nameOf(period)}` }),
   h("strong", {}, nameOf(period)),
   period <= thisMonth("UTC") && link(parts, "→", { period: later(period, 1) }, { class: "step", "aria-label": `After ${nameOf(period)}` }));
+
+/** Returns the head of a column about a metric or a feature. A saved file has the code. */
+const headOf = (kind, code, part) => h("span", { "data-code": `${code} ${part}`, title: code }, h("span", { class: "above" }, titleOf(kind, code)), ` ${part}`);
+
+function plansOf({ plans }) {
+  const seats = ({ quantity }) => (quantity > 1 ? ` × ${number(quantity)}` : "");
+  const saved = plans.map((one) => `${one.plan}${seats(one)}, version ${one.version}`).join("; ");
+  return h("div", { "data-code": saved }, plans.length ? plans.map((one) => h("div", { title: planInWords(one) }, titleOf("plan", one.plan), seats(one))) : "–");
+}
+
+/** Returns a metric's total on a bill. Several periods of a metric have one total only if its aggregation adds up. */
+function totalOf({ usage }, code, metrics) {
+  const totals = usage.filter(({ metric }) => metric === code).map(({ total }) => total);
+  if (totals.length < 2) return totals[0] ?? null;
+  return ADDING.includes(metrics.find((one) => one.code === code)?.aggregation) ? sum(totals) : h("span", {}, "several lines");
+}
+
+/** Returns a column for each line that some bill has: its head, whether it has numbers, and a function that returns a bill's cell. */
+function columnsOf(period, found, metrics) {
+  const codesOf = (lines, kind) => [...new Set(found.flatMap((bill) => bill[lines].map((line) => line[kind])))].sort();
+  const partOf = (code, field) => ({ features }) => {
+    const lines = features.filter(({ feature }) => feature === code);
+    return lines.length ? amountCell(sum(lines.map((line) => line[field])), lines[0].unit) : null;
+  };
+  return [
+    ["account", false, (bill) => link(["bills", bill.account], bill.account, { period })],
+    ...(found.some((bill) => bill.plans.length) ? [["plans", false, plansOf]] : []),
+    ...codesOf("features", "feature").flatMap((code) => [["used", "used"], ["overage", "over"]].map(([part, field]) => [headOf("feature", code, part), true, partOf(code, field)])),
+    ...codesOf("usage", "metric").map((code) => [headOf("metric", code, "total"), true, (bill) => totalOf(bill, code, metrics)]),
+    ...(found.some((bill) => bill.adjustments.length) ? [["adjustments", true, (bill) => bill.adjustments.length]] : []),
+    ["state", false, (bill) => h("span", {}, stateOf(bill))],
+  ];
+}
 
 /** Returns the first bills of a month. */
 async function listed(period) {
@@ -28,15 +63,11 @@ async function listed(period) {
     unanswered.push(...Object.entries(page.unanswered));
     cursor = page.next;
   } while (cursor && found.length < LISTED);
-  const amounts = (bill) => [...bill.usage.map((line) => `${line.metric} ${number(line.total)}`), ...bill.features.filter((line) => Number(line.over)).map((line) => `${line.feature} ${inUnit(line.over, line.unit)} over`)];
-  const hasPlans = found.some((bill) => bill.plans.length);
-  const costly = [...new Map(found.flatMap((bill) => bill.features).filter(({ unit }) => isCurrency(unit)).map(({ feature, unit }) => [feature, unit]))].sort();
-  const costs = (bill) => costly.map(([feature, unit]) => amountCell(sum(bill.features.filter((line) => line.feature === feature).map(({ used }) => used)), unit));
-  const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((bill) => [
-    link(["bills", bill.account], bill.account, { period }), h("span", {}, stateOf(bill)), ...(hasPlans ? [bill.plans.map(planInWords).join("; ")] : []), amounts(bill).join(", "), ...costs(bill), bill.adjustments.length]);
+  const columns = columnsOf(period, found, await allMetrics());
+  const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((bill) => columns.map(([, , cellOf]) => cellOf(bill)));
   return [
-    table([["account", false], ["state", false], ...(hasPlans ? [["plans", false]] : []), ["lines", false], ...costly.map(([feature]) => [`cost of ${feature}`, true]), ["adjustments", true]], rows, "No bills with usage in this month."),
-    cursor && h("p", { class: "soft" }, `Showing ${many(found.length, "bill")}. The export contains all bills.`),
+    table(columns.map(([name, isNumber]) => [name, isNumber]), rows, "No bills with usage in this month.", `bills ${period}`, { isWide: true }),
+    cursor && h("p", { class: "row tools soft" }, `The table, its order and its file cover the first ${many(found.length, "bill")}. The exports below contain all bills.`),
     unanswered.map(([account, reason]) => h("p", { class: "bad" }, `The bill of ${account} can't be computed: ${reason}`)),
   ];
 }
@@ -72,19 +103,19 @@ export async function bill([account], settings) {
   const period = monthOf(settings) ?? (await ask("/v1/bills", { account })).bills[0].month;
   const zoneOf = (code, among) => among.find((one) => one.code === code)?.time_zone ?? "UTC";
   const zone = (line) => billing.time_zone ?? (line.feature ? zoneOf(line.feature, features) : zoneOf(line.metric, metrics));
-  const named = ({ metric, period: { start, end } }) => {
+  const linkOf = ({ metric, period: { start, end } }) => {
     const own = zoneOf(metric, metrics);
-    return link(["accounts", account, metric], metric, { from: day(start, own), to: daysLater(day(Date.parse(end) - 1, own), 1) });
+    return metricLink(metric, { from: day(start, own), to: daysLater(lastDay(end, own), 1) }, ["accounts", account, metric]);
   };
-  const statement = ({ metric, period: { start, end } }) => act(`Save the statement of ${metric}`,
+  const statement = ({ metric, period: { start, end } }) => act(`Save the statement of ${titleOf("metric", metric)}`,
     async () => saveText(`${account} ${metric} ${period} statement`, "json", await textOf("/v1/statement", { account, metric, from: start, to: end })), "Statement");
   const closes = Object.assign(closing(period, account), { hidden: true });
   const shown = async () => {
     const found = (await ask("/v1/bills", { account, period })).bills;
     if (found.some((one) => one.state === "ended")) closes.hidden = false;
     return found.length ? found.map((one) => [
-      h("p", {}, "State: ", stateOf(one)), linesOf(one, zone, named), one.state === "closed" && h("p", { class: "row tools" }, one.usage.map(statement)),
-    ]) : [h("p", { class: "soft" }, "No billing period of this account ends in this month.")];
+      h("p", {}, "State: ", stateOf(one)), linesOf(one, zone, linkOf), one.state === "closed" && h("p", { class: "row tools" }, one.usage.map(statement)),
+    ]) : [empty("No billing period of this account ends in this month.")];
   };
   return [`Bill of ${account}`,
     h("h1", {}, link(["accounts", account], account), h("small", {}, `Bill for the period that ends in ${nameOf(period)}. `, link(["bills"], "All bills", { period }))),

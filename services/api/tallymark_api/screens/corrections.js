@@ -1,9 +1,11 @@
 // The sections for a metric's loads, the explanation of a total, statements, and correcting single events.
 
 import { allUsage, ask, isSealing, metricOf, metricPath, textOf } from "./api.js";
+import { opening, primary } from "./dialogs.js";
 import { h, link, moment, saveText, table } from "./elements.js";
 import { many, number, time } from "./format.js";
-import { act, each, live, renewAll, sure } from "./parts.js";
+import { titleOf } from "./names.js";
+import { act, each, input, live, renewAll, sure } from "./parts.js";
 
 const KINDS = { events: "events as received", voided: "voided events, subtracted", load: "load" };
 const STATES = { staged: "doesn't count yet", incomplete: "incomplete: its file is being stored, or was interrupted", applied: "counts", reverted: "reverted" };
@@ -93,22 +95,23 @@ export function statement(metric, account, span) {
 export function correcting(account, event) {
   if (event.load) return link(["metrics", event.metric], `load ${event.load}`);
   if (event.voided) return h("span", { class: "soft" }, event.correction ? `voided by ${event.correction}` : "voided");
-  const open = h("button", { type: "button", click: async () => open.replaceWith(correction(account, event, await metricOf(event.metric))) }, "Correct");
-  return open;
+  const cell = h("span", {}, opening("Correct", async () => correction(account, event, await metricOf(event.metric), cell), "Correct the event"));
+  return cell;
 }
 
-/** Returns the fields to change an event's value, or to take the event out of every total. */
-function correction(account, event, metric) {
-  const reason = h("input", { name: "reason", size: 16, placeholder: "reason", "aria-label": "Reason" });
-  const value = h("input", { name: "value", size: 10, value: event.value, inputmode: "decimal", "aria-label": "Corrected value" });
+/** Returns the fields to change an event's value, or to take the event out of every total. `cell` then says what was done. */
+function correction(account, event, metric, cell) {
+  const [value, reason] = [input("value", "Corrected value", { value: event.value, inputmode: "decimal" }), input("reason", "Reason")];
   const send = async (route, said, more = {}) => {
-    await ask(`/v1/events/${route}`, {}, { method: "POST", document: { account, metric: event.metric, place: event.place, reason: reason.value, ...more } });
-    fields.replaceChildren(said);
+    await ask(`/v1/events/${route}`, {}, { method: "POST", document: { account, metric: event.metric, place: event.place, reason: reason.control.value, ...more } });
+    cell.replaceChildren(said);
+    reason.closest("dialog")?.close();
     await renewAll(false);
   };
   const hasAmount = !["count", "count_unique"].includes(metric.aggregation);
-  const fields = h("span", { class: "row" }, hasAmount && value, reason,
-    hasAmount && act("Change the value", () => send("amend", `changed to ${number(value.value)}`, { value: value.value }), "Change"),
-    act("Void the event", () => send("void", "voided"), "Void"));
-  return fields;
+  return h("div", { class: "fields" },
+    h("p", {}, `The event of ${titleOf("metric", event.metric)} at ${time(event.time, metric.time_zone)} has the value ${number(event.value)}. A voided event leaves every total.`),
+    hasAmount && value, reason,
+    h("div", { class: "row" }, hasAmount && primary(act("Change the value", () => send("amend", `changed to ${number(value.control.value)}`, { value: value.control.value }), "Change")),
+      act("Void the event", () => send("void", "voided"), "Void")));
 }

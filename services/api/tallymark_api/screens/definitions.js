@@ -2,9 +2,12 @@
 
 import { allMetrics, allUsage, ask, forget, may, pathOf } from "./api.js";
 import { offer, opening } from "./dialogs.js";
-import { link, table } from "./elements.js";
+import { nameField } from "./editors.js";
+import { h, table } from "./elements.js";
 import { listOf, many, number, wordsOf } from "./format.js";
-import { AMOUNT, asking, changing, live } from "./parts.js";
+import { choicesOf, codeOf, metricLink, titleOf } from "./names.js";
+import { AMOUNT, asking, changing, group, input, live, shownIf } from "./parts.js";
+import { differences } from "./terms.js";
 import { UNITS, unitOf } from "./usage.js";
 
 const LARGEST = 10_000; // accounts that a preview looks at
@@ -24,27 +27,26 @@ export async function reaching(metric, period, total) {
   return `${count === LARGEST ? "at least " : ""}${number(count)} of ${many(accounts, "account")}`;
 }
 
-const newMetric = () => asking([
-  ["code", "Code", { required: true, placeholder: "tokens" }],
-  ["aggregation", "Aggregation", { options: Object.entries(UNITS).map(([name, text]) => [name, `${name}: ${text}`]) }],
-  ["unit", "Unit of time, for time_sum", { options: ["hour", "second", "minute", "day", "calendar_day", "calendar_month"] }],
-  ["decimals", "Decimals of values", { type: "number", min: 0, max: 9, placeholder: "none" }],
-  ["dimensions", "Dimensions, comma-separated", { placeholder: "region, model" }],
-  ["period", "A billing period is", { options: PERIODS }],
-  ["zone", "Time zone", { required: true, value: "UTC" }],
-], "Create the metric", async ({ code, aggregation, unit, decimals, dimensions, period, zone }) => {
+const newMetric = () => asking([], "Create the metric", async ({ code, name, aggregation, unit, decimals, dimensions, period, zone }) => {
   forget();
   if ((await allMetrics()).some((one) => one.code === code)) throw new Error(`there is a metric ${code} already`);
   const keys = listOf(dimensions);
-  const metric = { code, aggregation, period, time_zone: zone, dimensions: keys.map((key) => ({ key })), decimals: decimals ? Number(decimals) : null, time_unit: aggregation === "time_sum" ? unit : undefined };
+  const metric = { code, name, aggregation, period, time_zone: zone, dimensions: keys.map((key) => ({ key })), decimals: decimals ? Number(decimals) : null, time_unit: aggregation === "time_sum" ? unit : undefined };
   return {
     says: `${code} tracks each account's ${unitOf(metric)} in ${wordsOf(PERIODS, period)} (${zone}), by ${many(keys.length, "dimension")}. Its aggregation, period and zone can't change later.`,
     work: () => changing("POST", "/v1/metrics", metric),
     undo: () => deleteUnused(pathOf("metrics", code), code, "event"),
   };
-});
+},
+group("Metric", input("code", "Code", { required: true, placeholder: "tokens" }), nameField("", undefined, "API calls"), input("dimensions", "Dimensions, comma-separated", { placeholder: "region, model" })),
+group("Totals",
+  input("aggregation", "Aggregation", { options: Object.entries(UNITS).map(([name, text]) => [name, `${name}: ${text}`]) }),
+  shownIf((valueOf) => valueOf("aggregation") === "time_sum", input("unit", "Unit of time", { options: ["hour", "second", "minute", "day", "calendar_day", "calendar_month"] })),
+  input("decimals", "Decimals of values", { type: "number", min: 0, max: 9, placeholder: "none" }),
+  input("period", "A billing period is", { options: PERIODS }),
+  input("zone", "Time zone", { required: true, value: "UTC" })));
 
-const newThreshold = (codes) => asking([["code", "Metric", { options: codes }], ["name", "Name", { required: true, placeholder: "budget" }], ["value", "At a total of", AMOUNT]],
+const newThreshold = (codes) => asking([["code", "Metric", { options: choicesOf("metric", codes) }], ["name", "Name", { required: true, placeholder: "budget" }], ["value", "At a total of", AMOUNT]],
   "Add the threshold", async ({ code, name, value }) => {
     if ((await ask(pathOf("metrics", code))).thresholds.some((one) => one.code === name)) throw new Error(`${code} has or had a threshold ${name}: choose another name`);
     const change = async (changed) => {
@@ -52,34 +54,37 @@ const newThreshold = (codes) => asking([["code", "Metric", { options: codes }], 
       await changing("PUT", pathOf("metrics", code), { ...metric, thresholds: changed(metric.thresholds) });
     };
     return {
-      says: `An alert is raised when an account's ${code} reaches ${number(value)}. Already reached in the current billing period: ${await reaching(code, "current", Number(value))}.`,
+      says: `An alert is raised when an account's ${titleOf("metric", code)} reaches ${number(value)}. Already reached in the current billing period: ${await reaching(code, "current", Number(value))}.`,
       work: () => change((known) => [...known, { code: name, value }]),
       undo: () => change((known) => known.map((one) => (one.code === name ? { ...one, retired: true } : one))),
     };
   });
 
-/** Returns the form that changes a metric's description, and has its billing periods sealed. */
-const changedMetric = ({ code }) => asking([
-  ["description", "Description", { placeholder: "unchanged" }],
-  ["days", "Grace period in days, after which a billing period is sealed", { type: "number", min: 0, placeholder: "unchanged" }],
-], "Change the metric", async ({ description, days }) => {
-  if (!description && !days) throw new Error("fill in a description, or a number of days");
-  const path = pathOf("metrics", code);
+/** Returns the form that changes a metric's name and description, and has its billing periods sealed. */
+const changedMetric = (opened) => asking([], "Change the metric", async ({ name, description, days }) => {
+  const [code, path] = [opened.code, pathOf("metrics", opened.code)];
   const [known, usage] = await Promise.all([ask(path), allUsage(code)]);
+  const inWords = (metric) => new Map([["Name", metric.name], ["Description", metric.description]].filter(([, words]) => words));
+  const notes = differences(inWords(known), inWords({ name, description }));
+  if (!notes.length && !days) throw new Error("the form has no changes");
   if (days && known.grace_seconds !== null) throw new Error(`the periods of ${code} are sealed ${many(known.grace_seconds / 86_400, "day")} after their end, and that can't be changed`);
   const set = async (fields) => changing("PUT", path, { ...await ask(path), ...fields });
   const sealing = `Each billing period of ${code}, including past ones, is sealed ${many(days, "day")} after its end: its late events are refused, and its corrections become adjustments.${usage ? ` The metric has ${many(usage.count, "event")} of ${many(usage.accounts, "account")}.` : ""}`;
   return {
-    says: [description && `The description of ${code} becomes “${description}”.`, days && sealing].filter(Boolean).join(" "),
-    work: () => set({ ...(description && { description }), ...(days && { grace_seconds: days * 86_400 }) }),
-    undo: days ? undefined : () => set({ description: known.description }),
+    says: days ? sealing : `The metric ${code} keeps its code and its totals.`,
+    notes,
+    work: () => set({ name, description, ...(days && { grace_seconds: days * 86_400 }) }),
+    undo: days ? undefined : () => set({ name: known.name ?? "", description: known.description }),
   };
-});
+},
+nameField("", opened, "API calls"),
+input("description", "Description", { value: opened.description }),
+input("days", "Grace period in days, after which a billing period is sealed", { type: "number", min: 0, placeholder: "unchanged" }));
 
 async function metricList(mayChange) {
-  const rows = (await allMetrics()).map((one) => [link(["metrics", one.code], one.code), [one.aggregation, one.time_unit].filter(Boolean).join(" in "), `${wordsOf(PERIODS, one.period)}, ${one.time_zone}`,
-    one.dimensions.map(({ key }) => key).join(", "), one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", "),
-    mayChange && opening("Change", () => changedMetric(one), `Change the metric ${one.name || one.code}`)]);
+  const rows = (await allMetrics()).map((one) => [h("span", {}, metricLink(one.code), codeOf(one)), [one.aggregation, one.time_unit].filter(Boolean).join(" in "), `${wordsOf(PERIODS, one.period)}, ${one.time_zone}`,
+    one.dimensions.map(({ key }) => key).join(", ") || "–", one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", ") || "–",
+    mayChange && opening("Change", () => changedMetric(one), `Change the metric ${one.name || one.code}`, `metric ${one.code}`)]);
   return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false], ["", false]], rows, "No metrics yet. A metric says how events become a total.")];
 }
 

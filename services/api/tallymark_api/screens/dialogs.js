@@ -2,8 +2,8 @@
 
 import { h } from "./elements.js";
 
-/** Returns the button that opens the dialog with a title. A refresh of the figures may have replaced an earlier button. */
-export const openerOf = (title) => [...document.querySelectorAll("[data-opens]")].find((one) => one.dataset.opens === title);
+/** Returns the button that opens the dialog with an id. A refresh of the figures may have replaced an earlier button. */
+export const openerOf = (id) => [...document.querySelectorAll("[data-opens]")].find((one) => one.dataset.opens === id);
 
 async function open(button, title, make) {
   const main = document.querySelector("main");
@@ -11,7 +11,7 @@ async function open(button, title, make) {
   const body = h("div", { "aria-busy": "true" }, h("p", { class: "soft" }, "…"));
   const closed = () => {
     dialog.remove();
-    (button.isConnected ? button : openerOf(title) ?? main).focus();
+    (button.isConnected ? button : openerOf(button.dataset.opens) ?? main).focus({ preventScroll: true });
   };
   const dialog = h("dialog", { "aria-labelledby": "dialog-title", close: closed },
     h("div", { class: "head" }, h("h2", { id: "dialog-title" }, title), h("button", { type: "button", click: () => dialog.close() }, "Close")), body);
@@ -27,9 +27,10 @@ async function open(button, title, make) {
  * Returns a button that opens a dialog.
  * @param {() => Element|Array|Promise} make returns the content at each click, from the present definitions; it may raise why there is none
  * @param {string} title of the dialog
+ * @param {string} id finds the button again after a change that alters the title
  */
-export function opening(text, make, title = text) {
-  const button = h("button", { type: "button", "aria-haspopup": "dialog", "data-opens": title, click: () => open(button, title, make) }, text);
+export function opening(text, make, title = text, id = title) {
+  const button = h("button", { type: "button", "aria-haspopup": "dialog", "data-opens": id, click: () => open(button, title, make) }, text);
   return button;
 }
 

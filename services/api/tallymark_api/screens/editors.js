@@ -2,6 +2,7 @@
 
 import { h } from "./elements.js";
 import { listOf } from "./format.js";
+import { titleOf } from "./names.js";
 import { AMOUNT, group, input, shownIf } from "./parts.js";
 import { EVERY } from "./terms.js";
 
@@ -12,6 +13,9 @@ const COUNTS = [["usage", "all usage"], ["overage", "only overage: a monthly bud
 
 /** The attributes of a field for alert thresholds in percent. */
 export const PERCENTS = { placeholder: "80, 100", pattern: "[\\d, ]*", title: "Whole numbers such as 80, 100" };
+
+/** Returns the field for the name that people see in place of a definition's code. */
+export const nameField = (prefix, known, example) => input(`${prefix}name`, "Name for display", { value: known?.name, maxlength: 100, placeholder: `such as ${example}` });
 
 /**
  * Returns the `fields` for values of a dimension that each have a number, and `read`, which returns the rows that aren't empty.
@@ -34,6 +38,7 @@ export function capEditor(prefix, known) {
   const named = pairsEditor(prefix, known?.amounts, ["amount", "Its own amount", { ...OPTIONAL, placeholder: "no limit" }]);
   const fields = [
     field("code", "Code", { required: true, value: known?.code, placeholder: "daily" }),
+    nameField(prefix, known, "Daily limit"),
     field("amount", "Amount", { ...OPTIONAL, value: known?.amount, placeholder: "no limit" }),
     field("counts", "Counts", { options: COUNTS, value: known?.counts }),
     shownIf((valueOf) => valueOf(`${prefix}counts`) === "usage",
@@ -51,7 +56,7 @@ export function capEditor(prefix, known) {
     const pairs = named.read(values);
     if (pairs.some(([one]) => !one) || new Set(pairs.map(([one]) => one)).size < pairs.length) throw new Error(`each amount of the cap ${get("code")} needs its own value: fill in the value, or empty the row`);
     return {
-      code: get("code"), amount: get("amount") ?? null, counts: get("counts"), every: get("every") ?? "month", from_first_use: get("from_first_use") && true, per: get("per"), if_missing: get("if_missing"),
+      code: get("code"), name: get("name") ?? "", amount: get("amount") ?? null, counts: get("counts"), every: get("every") ?? "month", from_first_use: get("from_first_use") && true, per: get("per"), if_missing: get("if_missing"),
       amounts: Object.fromEntries(pairs.map(([one, amount]) => [one, amount || null])), where: get("where") && { [get("where")]: get("is") }, alert_at_percent: listOf(get("percents") ?? "").map(Number),
     };
   };
@@ -66,7 +71,7 @@ export function capsEditor(prefix, known = []) {
     const own = `${prefix}cap ${editors.length + 1} `;
     const { fields, read } = capEditor(own, cap);
     editors.push((values) => Object.hasOwn(values, `${own}code`) && read(values));
-    const made = group(cap ? `Cap ${cap.code}` : "New cap", fields, h("button", { type: "button", class: "whole", click: () => {
+    const made = group(cap ? `Cap ${cap.name || cap.code}` : "New cap", fields, h("button", { type: "button", class: "whole", click: () => {
       made.remove();
       changed();
     } }, "Remove this cap"));
@@ -125,7 +130,7 @@ export function allowanceEditor(title, prefix, known, { none, isOfPlan = false }
 /** Returns the `fields` of the allowances of all features, and `read`, which returns the chosen allowances by feature. */
 export function allowancesEditor(features, allowances, none) {
   const known = new Map(Object.entries(allowances));
-  const editors = [...new Set([...known.keys(), ...features.map(({ code }) => code)])].map((code) => [code, allowanceEditor(code, `${code} `, known.get(code), { none, isOfPlan: true })]);
+  const editors = [...new Set([...known.keys(), ...features.map(({ code }) => code)])].map((code) => [code, allowanceEditor(titleOf("feature", code), `${code} `, known.get(code), { none, isOfPlan: true })]);
   return {
     fields: editors.map(([, { fields }]) => fields),
     read: (values) => Object.fromEntries(editors.map(([code, { read }]) => [code, read(values)]).filter(([, allowance]) => allowance)),

@@ -45,7 +45,7 @@ function orderOf(value, isNumber) {
 }
 
 /** Returns the head of a column. A click sorts the table: the largest number first, or the first text; the next click reverses that. */
-function head(name, place, isNumber, attributes, rows) {
+function head(name, place, isNumber, attributes, rows, first) {
   if (!name) return h("td", attributes);
   const cell = h("th", { scope: "col", ...attributes });
   const sort = () => {
@@ -57,7 +57,7 @@ function head(name, place, isNumber, attributes, rows) {
     const known = lines.map((line) => [orderOf(rows.get(line)[place], isNumber), line]);
     const compared = isNumber ? ([one], [other]) => (one === other ? 0 : one - other) : ([one], [other]) => one.localeCompare(other);
     known.sort((one, other) => compared(one, other) * (way === "ascending" ? 1 : -1));
-    known.forEach(([, line], number) => line.classList.toggle("more", number >= ROWS));
+    known.forEach(([, line], number) => line.classList.toggle("more", number >= first));
     lines[0]?.parentElement.append(...known.map(([, line]) => line));
   };
   cell.append(h("button", { type: "button", click: sort }, name));
@@ -71,8 +71,9 @@ function head(name, place, isNumber, attributes, rows) {
  * @param {Array<Array>} rows of texts or elements
  * @param {string} nothing said where there is no row
  * @param {string} file the name of a file with the same rows that people can save; without it there is none
+ * @param {object} layout `first`: the rows shown before a click; `isWide`: the table scrolls sideways beside its first column, at any width
  */
-export function table(columns, rows, nothing, file = "") {
+export function table(columns, rows, nothing, file = "", { first = ROWS, isWide = false } = {}) {
   if (!rows.length) return empty(nothing);
   const kind = (place) => ({ class: [columns[place][1] && "number", columns[place][3] && "aside"].filter(Boolean).join(" ") || undefined });
   const places = columns.map(([, isNumber, isOut], place) => (isNumber === true && !isOut ? Math.max(...rows.map((row) => (row[place] instanceof Element ? 0 : decimals(row[place])))) : 0));
@@ -80,18 +81,19 @@ export function table(columns, rows, nothing, file = "") {
     if (value instanceof Element && value.tagName === "TD") return value;
     return h("td", { ...kind(place), title: columns[place][1] && isCut(value) && value, "data-name": textOf(columns[place][0]), "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
   };
-  const lines = new Map(rows.map((row, line) => [h("tr", { class: line < ROWS ? undefined : "more" }, row.map(cell)), row]));
+  const lines = new Map(rows.map((row, line) => [h("tr", { class: line < first ? undefined : "more" }, row.map(cell)), row]));
   const grid = h("table", {},
-    h("thead", {}, h("tr", {}, columns.map(([name, isNumber], place) => head(name, place, isNumber, kind(place), lines)))),
+    h("thead", {}, h("tr", {}, columns.map(([name, isNumber], place) => head(name, place, isNumber, kind(place), lines, first)))),
     h("tbody", {}, [...lines.keys()]));
   const narrow = columns.filter(([, , , isAside]) => !isAside);
-  const shown = h("div", { class: narrow.length > NARROW_COLUMNS || narrow.filter(([, isNumber]) => !isNumber).length > NARROW_TEXTS ? "scroll stacked" : "scroll" }, grid);
-  const label = () => (grid.hasAttribute("data-all") ? `Show the first ${ROWS} rows` : `Show all ${number(rows.length)} rows`);
+  const isStacked = narrow.length > NARROW_COLUMNS || narrow.filter(([, isNumber]) => !isNumber).length > NARROW_TEXTS;
+  const shown = h("div", { class: `scroll ${isWide ? "sideways" : isStacked ? "stacked" : ""}` }, grid);
+  const label = () => (grid.hasAttribute("data-all") ? `Show the first ${first} rows` : `Show all ${number(rows.length)} rows`);
   const all = (event) => {
     grid.toggleAttribute("data-all");
     event.target.replaceChildren(label());
   };
-  const tools = [rows.length > ROWS && h("button", { type: "button", click: all }, label()), file && h("button", { type: "button", click: () => save(file, columns, rows) }, "Save as CSV")].filter(Boolean);
+  const tools = [rows.length > first && h("button", { type: "button", click: all }, label()), file && h("button", { type: "button", click: () => save(file, columns, rows) }, "Save as CSV")].filter(Boolean);
   return tools.length ? [shown, h("p", { class: "row tools" }, tools)] : shown;
 }
 

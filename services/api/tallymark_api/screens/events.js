@@ -5,6 +5,7 @@ import { correcting } from "./corrections.js";
 import { h, link, moment, save } from "./elements.js";
 import { midnight, number, time } from "./format.js";
 import { log } from "./log.js";
+import { metricLink } from "./names.js";
 import { act } from "./parts.js";
 import { chosen, spanLinks } from "./spans.js";
 
@@ -54,11 +55,11 @@ export function eventList(account, code, span) {
   const said = h("p", { class: "soft", role: "status" }, "…");
   const names = ["time", !code && "metric", "value", "properties", "id", ""].filter((text) => text !== false);
   const grid = h("div", { class: "scroll events", hidden: true }, h("table", {},
-    h("thead", {}, h("tr", {}, names.map((text) => h("th", { scope: "col", class: text === "value" ? "number" : undefined }, text)))), body));
+    h("thead", {}, h("tr", {}, names.map((text) => h(text ? "th" : "td", { scope: text ? "col" : undefined, class: text === "value" ? "number" : undefined }, text)))), body));
   const left = []; // read, and not shown so far
   const line = (event) => h("tr", {},
     h("td", {}, moment(event.time, time(event.time, events.zone))),
-    !code && h("td", {}, link(["accounts", account, event.metric], event.metric, span.settings)),
+    !code && h("td", {}, metricLink(event.metric, span.settings, ["accounts", account, event.metric])),
     h("td", { class: "number" }, event.voided ? h("s", {}, number(event.value)) : number(event.value)),
     h("td", { class: "properties" }, Object.entries(event.properties).map(([name, value]) =>
       link(["events"], `${name}=${value}`, { account, metric: code, ...span.settings, [`filter.${name}`]: value }))),
@@ -93,7 +94,7 @@ export async function events(parts, settings) {
   const span = chosen(settings, zone);
   const fields = [
     h("label", {}, "Account", h("input", { name: "account", required: true, value: account, autocomplete: "off" })),
-    h("label", {}, "Metric", h("select", { name: "metric" }, h("option", { value: "" }, "all"), metrics.map((one) => h("option", { value: one.code, selected: one.code === code }, one.code)))),
+    h("label", {}, "Metric", h("select", { name: "metric" }, h("option", { value: "" }, "all"), metrics.map((one) => h("option", { value: one.code, selected: one.code === code }, one.name || one.code)))),
   ];
   return ["Events",
     h("h1", {}, "Events", h("small", {}, `Stored events, with days in ${zone}. `, link(["log"], "The live log", { account, metric: code }))),

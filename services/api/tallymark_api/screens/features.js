@@ -3,9 +3,10 @@
 import { allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "./api.js";
 import { deleteUnused, reaching } from "./definitions.js";
 import { offer, opening } from "./dialogs.js";
-import { PERCENTS, allowanceEditor, capsEditor, pairsEditor } from "./editors.js";
+import { PERCENTS, allowanceEditor, capsEditor, nameField, pairsEditor } from "./editors.js";
 import { h, link, table } from "./elements.js";
 import { inUnit, listOf, many, number, scaled } from "./format.js";
+import { codeOf, fullTitleOf, named, titleOf } from "./names.js";
 import { asking, changing, group, input, live, shownIf } from "./parts.js";
 import { capEntries, capLines, differences, termsOf } from "./terms.js";
 
@@ -15,9 +16,12 @@ const BY = "by "; // before a dimension, in the choice of a rate
 const DECIMALS_MAX = 12; // of a unit
 const RATE = { type: "number", min: 0, required: true };
 
-/** Returns the rates of a draw, each with what it applies to. */
-const ratesOf = ({ metric, rate = 1, by, rates = {}, otherwise }) => (by === undefined ? [[metric, rate]]
-  : [...Object.entries(rates).map(([value, one]) => [`${metric} with ${by} = ${value}`, one]), [`${metric} with any other ${by}`, otherwise]]);
+/** Returns the rates of a draw, each with what it applies to. `nameOf` names the metric. */
+function ratesOf({ metric, rate = 1, by, rates = {}, otherwise }, nameOf) {
+  const name = nameOf("metric", metric);
+  if (by === undefined) return [[name, rate]];
+  return [...Object.entries(rates).map(([value, one]) => [`${name} with ${by} = ${value}`, one]), [`${name} with any other ${by}`, otherwise]];
+}
 
 /** Returns a function that says a rate as a price, and the words for the quantity that suits rates up to `highest`. `cli/rate_text.py` has the same rule. */
 function pricing({ name, decimals }, highest) {
@@ -33,23 +37,24 @@ function rateInWords(rate, unit) {
 
 /** Returns the lines with a draw's rates: factors, or prices if the feature has a unit. */
 function rateLines(draw, unit) {
-  const rates = ratesOf(draw);
+  const rates = ratesOf(draw, titleOf);
   if (!unit) return rates.map(([name, rate]) => h("div", {}, `${name} × ${number(rate)}`));
   const [lowest, highest] = [Math.min, Math.max].map((pick) => pick(...rates.map(([, rate]) => rate)));
   const [priceOf, per] = pricing(unit, highest);
-  const summary = `${draw.metric}: ${lowest < highest ? `${priceOf(lowest)} to ` : ""}${priceOf(highest)} ${per}`;
+  const summary = `${titleOf("metric", draw.metric)}: ${lowest < highest ? `${priceOf(lowest)} to ` : ""}${priceOf(highest)} ${per}`;
   if (!draw.by) return h("div", {}, summary);
   return h("details", { class: "rates", "data-key": draw.metric }, h("summary", {}, summary),
     [...Object.entries(draw.rates ?? {}), [`any other ${draw.by}`, draw.otherwise]].map(([value, rate]) => h("small", {}, `${value}: ${priceOf(rate)}`)));
 }
 
-const alertsOf = ({ alert_at_percent: percents = [], alert_below: amounts = [], unit }) =>
-  [...percents.map((one) => `at ${one} % used`), ...amounts.map((one) => `below ${inUnit(one, unit?.name)} left`)].join(", ");
+const alertsOf = ({ alert_at_percent: percents = [], alert_below: amounts = [], alert_on_pace: isOnPace, unit }) =>
+  [...percents.map((one) => `at ${one} % used`), ...amounts.map((one) => `below ${inUnit(one, unit?.name)} left`), ...(isOnPace ? ["when on course to run out"] : [])].join(", ");
 
 /** Returns a feature's settings in words, by name. */
 const settingsOf = ({ unit, ...feature }) => new Map([
+  ["Name", feature.name],
   ["Unit", unit && `${unit.name}${unit.decimals ? `, with ${many(unit.decimals, "decimal")} in rates` : ""}`],
-  ...feature.draws.flatMap(ratesOf).map(([name, rate]) => [`Rate of ${name}`, rateInWords(rate, unit)]),
+  ...feature.draws.flatMap((draw) => ratesOf(draw, fullTitleOf)).map(([name, rate]) => [`Rate of ${name}`, rateInWords(rate, unit)]),
   ...capEntries(feature, unit?.name),
   ["Alerts", alertsOf({ ...feature, unit })], ["Default allowance", feature.default && termsOf(feature.default, unit?.name)], ["Description", feature.description],
 ].filter(([, words]) => words));
@@ -62,7 +67,7 @@ function drawEditor(metric, dimensions, known) {
   const name = (text) => `${metric} ${text}`;
   const rates = pairsEditor(name(""), known?.rates, ["rate", "Its rate; 0 is free", { ...RATE, required: false }]);
   const choices = [["", "no"], ["flat", "at one rate"], ...[...new Set([...dimensions, known?.by].filter(Boolean))].map((key) => [BY + key, `at a rate by ${key}`])];
-  const fields = group(`Metric ${metric}`,
+  const fields = group(`Metric ${titleOf("metric", metric)}`,
     input(name("draws"), "Uses the feature up", { options: choices, value: known && (known.by ? BY + known.by : "flat") }),
     shownIf((valueOf) => valueOf(name("draws")) === "flat", input(name("rate"), "Rate", { ...RATE, value: known?.rate ?? 1 })),
     shownIf((valueOf) => valueOf(name("draws")).startsWith(BY),
@@ -92,7 +97,7 @@ function featureForm(metrics, known) {
   const caps = capsEditor("", known?.caps);
   const shown = new Set(known?.caps?.map(({ code }) => code)); // a cap that somebody adds while the form is open stays
   return asking([], known ? "Change the feature" : "Create the feature", async (values) => {
-    const { code = known.code, time_zone: zone = known.time_zone, description, percents, below, unit: unitName, decimals = known.unit?.decimals ?? 0 } = values;
+    const { code = known.code, time_zone: zone = known.time_zone, name, description, percents, below, unit: unitName, decimals = known.unit?.decimals ?? 0 } = values;
     if (!unitName && Number(decimals)) throw new Error("rates with decimals need a unit: fill in its name");
     const [features, plans] = await Promise.all([allFeatures(), allPlans()]);
     const before = features.find((one) => one.code === code);
@@ -100,26 +105,26 @@ function featureForm(metrics, known) {
     const edited = caps.read(values);
     const unseen = (before?.caps ?? []).filter((cap) => !shown.has(cap.code) && !edited.some((one) => one.code === cap.code));
     const feature = {
-      code, time_zone: zone, description, draws: draws.map(({ read }) => read(values)).filter(Boolean), default: allowance.read(values), alert_at_percent: listOf(percents).map(Number), alert_below: listOf(below),
-      caps: [...edited, ...unseen], unit: unitName ? { name: unitName, decimals: Number(decimals) } : undefined,
+      code, name, time_zone: zone, description, draws: draws.map(({ read }) => read(values)).filter(Boolean), default: allowance.read(values), alert_at_percent: listOf(percents).map(Number), alert_below: listOf(below),
+      alert_on_pace: Boolean(values.alert_on_pace), caps: [...edited, ...unseen], unit: unitName ? { name: unitName, decimals: Number(decimals) } : undefined,
     };
     const changes = differences(before && settingsOf(before), settingsOf(feature));
     if (before && !changes.length) throw new Error("the form has no changes");
     const [path, plan] = [pathOf("features", code), defaultPlanWith(plans, code)];
-    const users = plans.filter((one) => Object.hasOwn(one.features, code)).map((one) => one.code);
+    const users = plans.filter((one) => Object.hasOwn(one.features, code)).map((one) => one.name || one.code);
     const isNewDefault = termsOf(feature.default) !== termsOf(before?.default);
     return {
-      says: before ? `The change of ${code} applies to later events of all accounts${users.length ? `, including the subscribers of every version of ${users.join(", ")}` : ""}.`
+      says: before ? `The change of ${titleOf("feature", code)} applies to later events of all accounts${users.length ? `, including the subscribers of every version of ${users.join(", ")}` : ""}.`
         : feature.draws.length ? `The feature ${code} counts usage from now on.` : `No metric uses ${code} up, so an account either has access or doesn't.`,
-      notes: [...changes, isNewDefault && (plan ? `The default allowance has no effect while the default plan ${plan.code} includes ${code}.` : await reached(feature))],
+      notes: [...changes, isNewDefault && (plan ? `The default allowance has no effect while the default plan ${plan.name || plan.code} includes ${code}.` : await reached(feature))],
       work: async () => {
         await (known ? changing("PUT", path, feature) : changing("POST", "/v1/features", feature));
         for (const cap of edited) shown.add(cap.code);
       },
-      undo: () => (known ? changing("PUT", path, before) : deleteNew(code)),
+      undo: () => (known ? changing("PUT", path, { name: "", alert_on_pace: false, ...before }) : deleteNew(code)),
     };
   },
-  group("Feature", !known && input("code", "Code", { required: true, placeholder: "credits" }), input("description", "Description", { value: known?.description }),
+  group("Feature", !known && input("code", "Code", { required: true, placeholder: "credits" }), nameField("", known, "AI credits"), input("description", "Description", { value: known?.description }),
     !known && input("time_zone", "Time zone", { required: true, value: "UTC" })),
   group("Unit of its amounts", input("unit", "A currency, such as USD, or a word", { value: known?.unit?.name, placeholder: "none" }),
     input("decimals", "Decimals of rates; they can't change", { type: "number", min: 0, max: DECIMALS_MAX, value: known?.unit?.decimals, placeholder: "none", disabled: Boolean(known) })),
@@ -127,7 +132,8 @@ function featureForm(metrics, known) {
   draws.map(({ fields }) => fields),
   group("Alert thresholds, comma-separated",
     input("percents", "Percent used", { value: known?.alert_at_percent?.join(", "), ...PERCENTS }),
-    input("below", "Amount left", { value: known?.alert_below?.join(", "), placeholder: "1000", pattern: "[\\d., ]*", title: "Numbers such as 1000, 2.5" })),
+    input("below", "Amount left", { value: known?.alert_below?.join(", "), placeholder: "1000", pattern: "[\\d., ]*", title: "Numbers such as 1000, 2.5" }),
+    input("alert_on_pace", "Alert when an account is on course to run out", { type: "checkbox", checked: known?.alert_on_pace })),
   allowance.fields,
   group("Caps for every account", caps.fields));
 }
@@ -141,10 +147,10 @@ export async function featureSection() {
     const [features, metrics, plans] = await Promise.all([allFeatures(), allMetrics(), allPlans().catch(ifForbidden([]))]);
     const rows = features.map((one) => {
       const [plan, unit] = [defaultPlanWith(plans, one.code), one.unit?.name];
-      return [h("span", {}, one.code, h("small", {}, one.description)), one.draws.length ? h("div", {}, one.draws.map((draw) => rateLines(draw, one.unit))) : "none: access only",
-        alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], plan.code)) : one.default ? termsOf(one.default, unit) : "nothing",
+      return [h("span", {}, one.name || one.code, codeOf(one), h("small", {}, one.description)), one.draws.length ? h("div", {}, one.draws.map((draw) => rateLines(draw, one.unit))) : "none: a switch, or seats",
+        alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], named("plan", plan.code))) : one.default ? termsOf(one.default, unit) : "nothing",
         one.caps ? h("div", {}, capLines(one, unit).map((line) => h("div", {}, line))) : "–",
-        mayChange && opening("Change", () => featureForm(metrics, one), `Change the feature ${one.name || one.code}`)];
+        mayChange && opening("Change", () => featureForm(metrics, one), `Change the feature ${one.name || one.code}`, `feature ${one.code}`)];
     });
     return table([["feature", false], ["rates", false], ["alerts", false], ["default allowance", false], ["caps", false], ["", false]], rows, "No features yet. A feature limits what accounts may use.");
   }, { class: "wide" });

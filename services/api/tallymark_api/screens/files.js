@@ -2,8 +2,9 @@
 
 import { ask, forget, metricOf, metricPath, upload } from "./api.js";
 import { loadPath, repeatsOf } from "./corrections.js";
-import { h, link, table } from "./elements.js";
+import { h, table } from "./elements.js";
 import { many, number } from "./format.js";
+import { metricLink, titleOf } from "./names.js";
 import { sure } from "./parts.js";
 
 const TEXT = /\.(csv|tsv|txt|jsonl|ndjson)$/i;
@@ -104,7 +105,7 @@ const monthName = ({ month, events, sealed_events: sealed }) => `${month || "now
 /** Returns what the file would count, as the command shows it. */
 function preview(look) {
   const columns = [["account", look.account], ["time", look.time], ["id", look.id], ["dimensions", Object.keys(look.properties).join(", ")]].filter(([, column]) => column);
-  const rows = look.metrics.flatMap((one) => one.months.map((month) => [`${one.metric}${one.is_new ? " (new)" : ""}`, one.column ?? "each row counts 1", monthName(month), month.total, month.events]));
+  const rows = look.metrics.flatMap((one) => one.months.map((month) => [`${titleOf("metric", one.metric)}${one.is_new ? " (new)" : ""}`, one.column ?? "each row counts 1", monthName(month), month.total, month.events]));
   return [
     h("p", {}, `${many(look.rows, "row")} of ${many(look.accounts, "account")}${look.preset ? `, an export of ${look.preset}` : ""}.`),
     h("p", { class: "soft" }, columns.map(([meaning, column]) => `${meaning}: ${column}`).join(" · ")),
@@ -270,7 +271,7 @@ class Loading {
     };
     try {
       if (codes.length) await ask("/v1/loads/apply", {}, { method: "POST", document: { name, versions } });
-      this.show(h("p", { class: "row", role: "status" }, `The file counts, as the load ${name} of`, codes.map((code) => link(["metrics", code], code))), h("p", { class: "row tools" }, sure("Revert the load", revert)));
+      this.show(h("p", { class: "row", role: "status" }, `The file counts, as the load ${name} of`, codes.map((code) => metricLink(code))), h("p", { class: "row tools" }, sure("Revert the load", revert)));
     } catch (error) {
       this.show(h("p", { class: "bad", role: "alert" }, `The file may not count yet: ${error.message}`), h("button", { type: "button", click: () => this.apply(versions) }, "Try again"));
     }

@@ -4,8 +4,9 @@ import { ask, ifForbidden, may, unitsOf } from "./api.js";
 import { offer, opening } from "./dialogs.js";
 import { limitFields } from "./editors.js";
 import { amountCell, badge, h, table } from "./elements.js";
-import { day, inUnit, midnight, sum } from "./format.js";
+import { day, endOfDay, inUnit, lastDay, sum } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
+import { choicesOf, named, titleOf } from "./names.js";
 import { AMOUNT, asking, changing, live, sure } from "./parts.js";
 import { EVERY, amountOf, conditionsOf, differences, termsOf } from "./terms.js";
 
@@ -30,39 +31,39 @@ async function effectOf(account, feature, terms) {
   const isReplacing = terms.every && (defaultPlan || feature.default) && !recurring.length && !plans.some(({ kind }) => kind === "base");
   const kept = isReplacing ? [...active.map((one) => one.left), ...plans.map(() => null)] : [left]; // null: unlimited or unknown
   const then = !kept.includes(null) && sum([...kept, terms.amount]);
-  const instead = isReplacing ? `, instead of ${defaultPlan ? `the allowance of the default plan ${defaultPlan.plan}` : "the feature's default"}` : "";
+  const instead = isReplacing ? `, instead of ${defaultPlan ? `the allowance of the default plan ${titleOf("plan", defaultPlan.plan)}` : "the feature's default"}` : "";
   return {
-    says: `${account} gets ${termsOf(terms, unit)}, of ${feature.code}${instead}. It has ${left === null ? "no limit" : `${inUnit(left, unit)} left`} now${then ? `, and up to ${inUnit(then, unit)} afterwards` : ""}.`,
+    says: `${account} gets ${termsOf(terms, unit)}, of ${titleOf("feature", feature.code)}${instead}. It has ${left === null ? "no limit" : `${inUnit(left, unit)} left`} now${then ? `, and up to ${inUnit(then, unit)} afterwards` : ""}.`,
     notes: !terms.every ? [] : [
-      ...plans.map((one) => `This is not an upgrade: it adds to the ${amountOf(one.allowances[feature.code], unit)} of the plan ${one.plan}. To replace that amount, change the subscription.`),
+      ...plans.map((one) => `This is not an upgrade: it adds to the ${amountOf(one.allowances[feature.code], unit)} of the plan ${titleOf("plan", one.plan)}. To replace that amount, change the subscription.`),
       ...recurring.map((one) => `This is not an upgrade: it adds to the grant of ${amountOf(one, unit)}. To replace that amount, change that grant.`),
     ],
   };
 }
 
 const grantForm = (account, features, zoneOf) => asking([
-  ["feature", "Feature", { options: features.map(({ code }) => code) }], ["amount", "Amount", AMOUNT], ["every", "Given", { options: EVERY, value: "" }], ["expires", "Expires on, if ever", { type: "date" }],
+  ["feature", "Feature", { options: choicesOf("feature", features.map(({ code }) => code)) }], ["amount", "Amount", AMOUNT], ["every", "Given", { options: EVERY, value: "" }], ["expires", "Last day, if any", { type: "date" }],
 ], "Grant the amount", async ({ feature, amount, every, limit, max_overage: most, expires }) => {
   const grant = { account, feature, id: `screens ${new Date().toISOString()}` };
-  const terms = { amount, every: every || null, limit, max_overage: most || null, expires_at: expires ? midnight(expires, zoneOf(feature)) : null };
+  const terms = { amount, every: every || null, limit, max_overage: most || null, expires_at: expires ? endOfDay(expires, zoneOf(feature)) : null };
   const { says, notes } = await effectOf(account, features.find(({ code }) => code === feature), terms);
-  return { says, notes: [...notes, expires && `The grant expires on ${expires}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
+  return { says, notes: [...notes, expires && `The last day of the grant is ${expires}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
 }, limitFields(""));
 
 function changeForm(account, { feature, id, ...opened }, zone, unit) {
-  const dayOf = ({ expires_at: instant }) => (instant ? day(instant, zone) : "");
-  const inWords = (grant) => new Map([["Terms", termsOf(grant, unit)], ["Expires", dayOf(grant) || "never"]]);
+  const dayOf = ({ expires_at: instant }) => (instant ? lastDay(instant, zone) : "");
+  const inWords = (grant) => new Map([["Terms", termsOf(grant, unit)], ["Last day", dayOf(grant) || "none"]]);
   const put = ({ amount, limit, max_overage, expires_at }) => changing("PUT", "/v1/grants", { account, feature, id, amount, limit, max_overage, expires_at });
   return asking([
     ["amount", "Amount", { ...AMOUNT, value: opened.amount, ...(opened.amount === null && { required: false, placeholder: "no limit" }) }],
-    ["expires", "Expires on, if ever", { type: "date", value: dayOf(opened) }],
+    ["expires", "Last day, if any", { type: "date", value: dayOf(opened) }],
   ], "Change the grant", async ({ amount, limit, max_overage: most, expires }) => {
     const known = (await ask("/v1/grants", { account, feature })).grants.find((one) => one.id === id);
-    const expiry = expires === dayOf(known) ? known.expires_at : expires ? midnight(expires, zone) : null;
+    const expiry = expires === dayOf(known) ? known.expires_at : expires ? endOfDay(expires, zone) : null;
     const wanted = { ...known, amount: amount || null, limit, max_overage: most || null, expires_at: expiry };
     const notes = differences(inWords(known), inWords(wanted));
     if (!notes.length) throw new Error("the form has no changes");
-    return { says: `The grant of ${feature} changes now. The ${inUnit(known.used, unit)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
+    return { says: `The grant of ${titleOf("feature", feature)} changes now. The ${inUnit(known.used, unit)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
   }, limitFields("", opened));
 }
 
@@ -75,8 +76,8 @@ export async function grantSection(account, features, billing) {
     opening("Change", () => changeForm(account, one, zoneOf(one.feature), unitOf(one.feature)), `Change the grant ${one.id}`), sure("End", () => end({ account, ...one })));
   const section = live("Grants", async () => {
     const grants = (await grantsOf(account, features)).reverse().sort((one, other) => (one.state === "ended") - (other.state === "ended"));
-    const rows = grants.map((one) => [h("span", {}, one.feature, h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
-      h("span", {}, badge(one.state, BADGES[one.state]), h("small", {}, `from ${day(one.starts_at, zoneOf(one.feature))}`, one.expires_at && ` to ${day(one.expires_at, zoneOf(one.feature))}`)),
+    const rows = grants.map((one) => [h("span", {}, named("feature", one.feature), h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
+      h("span", {}, badge(one.state, BADGES[one.state]), h("small", {}, `from ${day(one.starts_at, zoneOf(one.feature))}`, one.expires_at && ` to ${lastDay(one.expires_at, zoneOf(one.feature))}`)),
       ...[one.used, one.left].map((amount) => amountCell(amount, unitOf(one.feature)) ?? "no limit"), actions(one)]);
     return table([["grant", false], ["amount", false], ["state", false], ["used", "mixed"], ["left", "mixed"], ["", false]], rows, "No grants. A grant gives credits or an allowance apart from a plan.");
   }, { class: "wide" });

@@ -1,4 +1,4 @@
-// Reads what an account holds: its subscriptions and its grants.
+// Reads what an account holds: its subscriptions, its grants and its caps.
 
 import { ask, versionsOf } from "./api.js";
 import { each } from "./parts.js";
@@ -20,3 +20,9 @@ export async function grantsOf(account, features) {
   });
   return found.flat();
 }
+
+/** Returns the caps that hold for an account. `choice` has further parameters of /v1/caps. */
+export const capsOf = async (account, choice) => (await ask("/v1/caps", { account, limit: 0, ...choice })).caps;
+
+/** Returns the terms of the cap with a code, among those of `capsOf`. */
+export const capWith = (caps, feature, code) => caps.find((one) => one.feature === feature && one.cap.code === code)?.cap;

@@ -3,6 +3,7 @@
 import { ask, metricPath, textOf } from "./api.js";
 import { h, link, saveText, table } from "./elements.js";
 import { many, midnight } from "./format.js";
+import { metricLink, titleOf } from "./names.js";
 import { act, each, live } from "./parts.js";
 import { troublesOf } from "./senders.js";
 import { isByMonth } from "./usage.js";
@@ -25,14 +26,14 @@ async function rowOf(metric, span) {
   const named = (some) => some.map((one) => `${one.name} (${many(one.events, "event")})`).join(", ");
   const staged = loads.filter((load) => load.versions.length);
   const waiting = [staged.length && `${many(staged.length, "load")} not applied yet`, adjustments.length && `${many(adjustments.length, "adjustment")} not invoiced yet`].filter(Boolean);
-  return [link(["metrics", metric.code], metric.code, span.settings),
+  return [metricLink(metric.code, span.settings),
     (named(within) || "none") + (earlier.length ? `; in the month before: ${named(earlier)}` : ""),
     waiting.length ? h("span", { class: "warn" }, waiting.join(", ")) : "nothing"];
 }
 
 async function senderLines() {
   const { senders = [] } = await known("/v1/senders");
-  const lines = senders.map((one) => h("li", {}, link(["senders", one.id], `The sender of ${one.metric}`), ": ", troublesOf(one) ? h("span", { class: "warn" }, troublesOf(one)) : "running"));
+  const lines = senders.map((one) => h("li", {}, link(["senders", one.id], `The sender of ${titleOf("metric", one.metric)}`), ": ", troublesOf(one) ? h("span", { class: "warn" }, troublesOf(one)) : "running"));
   return lines.length > 0 && h("ul", { class: "notes" }, lines);
 }
 
@@ -40,7 +41,7 @@ async function senderLines() {
 async function exportButtons({ period, name }) {
   const [{ features = [] }, { plans = [] }] = await Promise.all([known("/v1/features"), known("/v1/plans")]);
   const saving = (text, file = "usage", more = {}) => act(text, async () => saveText(`${file} ${period}`, "csv", await textOf("/v1/export", { period, ...more })));
-  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.filter((one) => one.draws.length).map(({ code }) => saving(`Export the overage of ${code}`, code, { feature: code })),
+  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.filter((one) => one.draws.length).map(({ code }) => saving(`Export the overage of ${titleOf("feature", code)}`, code, { feature: code })),
     plans.length > 0 && saving("Export plans and seats", "plans", { plans: "true" }),
     !location.hash.startsWith("#/bills") && link(["bills"], `The bills of ${name}`, { period }));
 }

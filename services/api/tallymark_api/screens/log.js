@@ -4,6 +4,7 @@ import { allMetrics, ask, isInternal } from "./api.js";
 import { offer, opening } from "./dialogs.js";
 import { address, badge, empty, h, link, moment, table } from "./elements.js";
 import { day, number, time } from "./format.js";
+import { named } from "./names.js";
 import { live } from "./parts.js";
 import { testEvent } from "./sending.js";
 
@@ -17,7 +18,7 @@ function eventLine({ event, outcome, detail }, metrics) {
   const properties = Object.entries(event.properties).map(([name, value]) => `${name}=${value}`).join(" ");
   const zone = metrics.find(({ code }) => code === event.metric)?.time_zone;
   return h("details", { class: "arrival", "data-key": event.place },
-    h("summary", {}, when(event.stored_at), badge(word, kind), h("bdi", {}, event.account), h("span", {}, event.metric), h("span", { class: "number" }, /^-?[\d.]+$/.test(event.value) ? number(event.value) : event.value),
+    h("summary", {}, when(event.stored_at), badge(word, kind), h("bdi", {}, event.account), named("metric", event.metric), h("span", { class: "number" }, /^-?[\d.]+$/.test(event.value) ? number(event.value) : event.value),
       h("span", { class: kind === "bad" ? "soft bad" : "soft" }, kind === "bad" ? detail : properties)),
     outcome !== "accepted" && h("p", {}, `Not counted: ${detail}.`),
     h("pre", {}, h("code", {}, JSON.stringify(event, null, 2))),
@@ -28,7 +29,7 @@ function eventLine({ event, outcome, detail }, metrics) {
 /** Returns the line of a request, or of one of its events, that never reached the log. */
 const requestLine = ({ at, path, detail, account, metric, id }) => h("details", { class: "arrival", "data-key": [at, account, id, detail].join() },
   h("summary", {}, when(at), badge("refused", "bad"),
-    account ? [h("bdi", {}, account), h("span", {}, metric), h("span"), h("span", { class: "soft bad" }, detail)] : h("span", { class: "long bad" }, detail)),
+    account ? [h("bdi", {}, account), named("metric", metric), h("span"), h("span", { class: "soft bad" }, detail)] : h("span", { class: "long bad" }, detail)),
   h("p", {}, id && ["Its id is ", h("code", {}, id), ". "], `It was sent to POST ${path}.`));
 
 /** Returns the table of OpenTelemetry's points that haven't counted, or are doubtful. */
@@ -60,7 +61,7 @@ export async function log(_, settings) {
     h("form", { class: "row wide", submit: filter },
       h("label", {}, "Account", h("input", { name: "account", value: choice.account, autocomplete: "off" })),
       h("label", {}, "Metric", h("input", { name: "metric", value: choice.metric, list: "codes", autocomplete: "off" })),
-      h("datalist", { id: "codes" }, metrics.map(({ code }) => h("option", { value: code }))),
+      h("datalist", { id: "codes" }, metrics.map(({ code, name }) => h("option", { value: code }, name))),
       h("label", {}, "Id", h("input", { name: "id", value: choice.id, autocomplete: "off" })),
       h("label", {}, h("input", { type: "checkbox", name: "refused", value: "true", checked: choice.refused === "true" }), "Only events that weren't stored"),
       h("button", {}, "Show")),

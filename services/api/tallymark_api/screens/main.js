@@ -3,6 +3,7 @@
 import { allFeatures, allMetrics, allPlans, forget, isUnknown, key, namesLike } from "./api.js";
 import { address, h } from "./elements.js";
 import { showFreshness } from "./freshness.js";
+import { forgetNames } from "./names.js";
 import { allLoaded, leave, renewAll } from "./parts.js";
 
 const NAMES = [
@@ -109,6 +110,7 @@ async function show() {
   const main = h("main", { "aria-busy": "true", tabindex: "-1" }, found && h("h1", {}, heading, h("small", {}, "…")));
   leave();
   forget();
+  forgetNames();
   const names = Promise.allSettled([allMetrics(), allFeatures(), allPlans()]); // a screen that needs a definition asks again after a failure
   document.body.replaceChildren(header(parts[0]), main);
   if (number > 1) main.focus({ preventScroll: true }); // keyboard focus moves to the new screen

@@ -5,6 +5,7 @@ import { metricOf } from "./api.js";
 import { loads } from "./corrections.js";
 import { h } from "./elements.js";
 import { number } from "./format.js";
+import { titleOf } from "./names.js";
 import { spanLinks } from "./spans.js";
 import { breakdowns, largest, shownSpan, totals, unitOf } from "./usage.js";
 
@@ -14,9 +15,9 @@ export async function metric([code], settings) {
   const { span } = await shownSpan(settings, [found]);
   const screen = ["metrics", code];
   const thresholds = found.thresholds.filter((one) => !one.retired).map((one) => `${one.code} at ${number(one.value)}`);
-  const facts = [found.description, `${unitOf(found, true)}, days in ${found.time_zone}`, thresholds.length ? `alerts: ${thresholds.join(", ")}` : ""];
-  return [code,
-    h("h1", {}, code, h("small", {}, facts.filter(Boolean).join(" — "))),
+  const facts = [found.name && code, found.description, `${unitOf(found, true)}, days in ${found.time_zone}`, thresholds.length ? `alerts: ${thresholds.join(", ")}` : ""];
+  return [titleOf("metric", code),
+    h("h1", {}, titleOf("metric", code), h("small", {}, facts.filter(Boolean).join(" · "))),
     spanLinks(span, found.time_zone, screen),
     totals(found, undefined, span, screen),
     breakdowns(found, undefined, span, screen),

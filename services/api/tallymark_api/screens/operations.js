@@ -3,7 +3,8 @@
 import { ask } from "./api.js";
 import { address, badge, h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
-import { form, live } from "./parts.js";
+import { titleOf } from "./names.js";
+import { input, live } from "./parts.js";
 
 const COLUMNS = [["when (UTC)", false], ["change", false], ["of", false], ["accounts", false], ["key", false], ["reason", false], ["state", false]];
 
@@ -33,7 +34,7 @@ function stateOf({ name, state, error, done, total, waits_for: waitsFor }) {
 const rowOf = (one) => [
   moment(one.requested_at, time(one.requested_at, "UTC")),
   KINDS[one.kind] ?? one.kind.replaceAll("_", " "),
-  [one.metrics.join(", "), one.subject].filter(Boolean).join(": "),
+  [one.metrics.map((code) => titleOf("metric", code)).join(", "), one.subject].filter(Boolean).join(": "),
   h("span", { class: "row" }, one.accounts.map((account, place) => [place > 0 && BETWEEN[one.kind], link(["operations"], account, { account })])),
   one.key ? link(["operations"], one.key, { key: one.key }) : "–",
   one.reason,
@@ -43,8 +44,9 @@ const rowOf = (one) => [
 /** What runs, and who has changed what: of all accounts and keys, or of one. */
 export async function operations(_, settings) {
   const chosen = Object.fromEntries(["account", "key"].filter((name) => settings.get(name)).map((name) => [name, settings.get(name)]));
-  const choose = async (values) => {
-    location.hash = address(["operations"], Object.fromEntries(Object.entries(values).filter(([, text]) => text)));
+  const choose = (event) => {
+    event.preventDefault();
+    location.hash = address(["operations"], Object.fromEntries(new FormData(event.target)));
   };
   const running = live("Running", async () => {
     const found = await ask("/v1/operations", { ...chosen, running: "true", limit: "1000" });
@@ -59,5 +61,6 @@ export async function operations(_, settings) {
     ];
   }, { class: "wide" });
   const fields = [["account", "Account", { value: chosen.account ?? "", placeholder: "all" }], ["key", "Key", { value: chosen.key ?? "", placeholder: "all" }]];
-  return ["Operations", h("h1", {}, "Operations"), h("section", { class: "wide" }, form(fields, "Show", choose)), running, log];
+  return ["Operations", h("h1", {}, "Operations", h("small", {}, "What is running, and who has changed what.")),
+    h("form", { class: "row wide", submit: choose }, fields.map((one) => input(...one)), h("button", {}, "Show")), running, log];
 }

@@ -9,6 +9,7 @@ import { badge, figure, h, link } from "./elements.js";
 import { change, many, number } from "./format.js";
 import { invoices } from "./invoices.js";
 import { latestEvents } from "./log.js";
+import { metricLink, named, titleOf } from "./names.js";
 import { live } from "./parts.js";
 import { testEvent } from "./sending.js";
 import { asked, before, spanLinks } from "./spans.js";
@@ -32,7 +33,7 @@ function unusual(bars) {
 
 /** Returns the tile of a metric: its total beside the time before, and its course. */
 function tile(metric, span) {
-  return live(link(["metrics", metric.code], metric.code, span.settings), async () => {
+  return live(metricLink(metric.code, span.settings), async () => {
     const earlier = before(span, metric.time_zone);
     const total = (one) => ask("/v1/usage", { metric: metric.code, ...asked(one), limit: "0" });
     const [now, then, bars] = await Promise.all([total(span), total(earlier), course(metric, undefined, span, ["metrics", metric.code])]);
@@ -61,15 +62,15 @@ export async function overview(_, settings) {
   if (isEmpty) return firstSteps(metrics);
   const metric = metrics.find(({ code }) => code === settings.get("metric")) ?? used;
   const earlier = before(span, metric.time_zone);
-  const choices = first.map(({ code }) => link(["overview"], code, { ...span.settings, metric: code }, { class: "chip", "aria-current": code === metric.code && "true" }));
+  const choices = first.map(({ code }) => link(["overview"], named("metric", code), { ...span.settings, metric: code }, { class: "chip", "aria-current": code === metric.code && "true" }));
   return ["Overview",
     h("h1", {}, "Overview", h("small", {}, `Usage in ${note} Compared with ${earlier.name}.`)),
     spanLinks(span, metric.time_zone, ["overview"], { metric: settings.get("metric") }),
     h("div", { class: "tiles wide" }, first.map((one) => tile(one, span))),
-    others.length > 0 && h("p", { class: "row" }, "More metrics:", others.map(({ code }) => link(["metrics", code], code, span.settings))),
+    others.length > 0 && h("p", { class: "row" }, "More metrics:", others.map(({ code }) => metricLink(code, span.settings))),
     metrics.length > 1 && h("nav", { class: "row chips wide", "aria-label": "The metric of the accounts below" }, choices),
-    live(`Largest changes of ${metric.code}`, () => compared(metric, span, { order: "change", limit: ROWS })),
-    live(`Largest accounts of ${metric.code}`, async () => [await ranking(metric, span, ROWS), h("p", { class: "row tools soft" }, link(["customers"], "All customers", { ...span.settings, metric: metric.code }))]),
+    live(`Largest changes of ${titleOf("metric", metric.code)}`, () => compared(metric, span, { order: "change", limit: ROWS })),
+    live(`Largest accounts of ${titleOf("metric", metric.code)}`, async () => [await ranking(metric, span, ROWS), h("p", { class: "row tools soft" }, link(["customers"], "All customers", { ...span.settings, metric: metric.code }))]),
     invoices(metrics, span),
     live("Latest alerts", () => latestAlerts({ limit: ROWS }), { class: "wide" }),
     clusterLine()];

@@ -5,11 +5,11 @@ import { metricSection, some } from "./definitions.js";
 import { offer, opening, primary } from "./dialogs.js";
 import { badge, empty, h, link, table } from "./elements.js";
 import { featureSection } from "./features.js";
-import { day, dayInWords, many, number, wordsOf } from "./format.js";
+import { day, many, number, wordsOf } from "./format.js";
 import { titleOf } from "./names.js";
 import { live } from "./parts.js";
 import { stateOf } from "./subscriptions.js";
-import { TERMS, amountOf, capLines, conditionsOf, scheduleOf } from "./terms.js";
+import { TERMS, allowanceLines, scheduleOf } from "./terms.js";
 import { KINDS, deletionForm, migrationForm, planChanges, planForm, subscriberCounts, totalOf, whatIfForm } from "./versions.js";
 
 const LISTED = 200; // subscribers, at least
@@ -29,8 +29,11 @@ function subscribersOf(plan, counts) {
 /** Returns a card for each plan. Cards that stand side by side have each feature in the same row. */
 function comparison(plans, countsOf, unitOf) {
   const features = [...new Set(plans.flatMap((one) => Object.keys(one.features)))].sort();
-  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? h("span", { class: "soft" }, "not included")
-    : [h("strong", {}, amountOf(one, unitOf(code), code)), kind !== "pack" && h("small", {}, conditionsOf(one, unitOf(code))), ...capLines(one, unitOf(code)).map((line) => h("small", {}, line))]);
+  const allowance = (code) => ({ kind, features: { [code]: one } }) => {
+    if (one?.amount === undefined) return h("span", { class: "soft" }, "not included");
+    const [amount, ...conditions] = allowanceLines(code, one, unitOf(code));
+    return [h("strong", {}, amount), kind !== "pack" && conditions.map((line) => h("small", {}, line))];
+  };
   const isPack = plans[0].kind === "pack";
   const rows = [
     ...features.map((code) => [titleOf("feature", code), allowance(code)]),
@@ -87,7 +90,7 @@ async function subscriberList(code, first) {
     cursor = page.next;
   } while (cursor && found.length < LISTED);
   const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((one) => [link(["accounts", one.account], one.account), stateOf(one), day(one.started_at, "UTC"),
-    [one.plan !== code && `On ${one.plan}.`, scheduleOf(one, (instant) => dayInWords(instant, "UTC"))].filter(Boolean).join(" "), one.version, one.quantity]);
+    [one.plan !== code && `On ${titleOf("plan", one.plan)}.`, scheduleOf(one, "UTC")].filter(Boolean).join(" "), one.version, one.quantity]);
   return [table([["account", false], ["state", false], ["since (UTC)", false], ["scheduled", false], ["version", true], ["quantity", true]], rows, "No subscribers.", `${code} subscribers`),
     cursor && h("p", {}, link(["plans", code], "More subscribers", { cursor }))];
 }

@@ -5,6 +5,7 @@ import { codesOf, some } from "./definitions.js";
 import { offer, opening, primary } from "./dialogs.js";
 import { h, link, moment, table } from "./elements.js";
 import { many, number, time } from "./format.js";
+import { choicesOf, titleOf } from "./names.js";
 import { act, asking, changing, live, sure } from "./parts.js";
 
 /** The kinds of unreported usage, and what people can do about each. The first kind includes the next three. */
@@ -33,7 +34,7 @@ export function troublesOf(sender) {
 }
 
 const newSender = (codes) => asking([
-  ["metric", "Metric", { options: codes }],
+  ["metric", "Metric", { options: choicesOf("metric", codes) }],
   ["kind", "Format", { options: [["stripe", "Stripe's meter events"], ["cloudevents", "CloudEvents"]] }],
   ["url", "URL", { required: true, type: "url" }],
   ["secret", "Stripe's secret key, or a bearer token", { type: "password" }],
@@ -52,7 +53,7 @@ export async function senders() {
   const list = async () => {
     const found = await ask("/v1/senders");
     return [table([["metric", false], ["reports to", false], ["state", false], ["not reported", false]], found.senders.map((sender) => [
-      link(["senders", sender.id], sender.name ? `${sender.metric}, ${sender.name}` : sender.metric), sender.url, state(sender), lacking(sender),
+      link(["senders", sender.id], [titleOf("metric", sender.metric), sender.name].filter(Boolean).join(", ")), sender.url, state(sender), lacking(sender),
     ]), "No senders yet. A sender reports usage to Stripe or to another URL.")];
   };
   const section = live("Usage for billing systems", list, { class: "wide" });
@@ -87,5 +88,5 @@ export async function sender([id]) {
         ]), "")],
     ];
   }, { class: "wide" });
-  return [`Sender of ${metric}`, h("h1", {}, metric, h("small", {}, url)), section];
+  return [`Sender of ${titleOf("metric", metric)}`, h("h1", {}, `Sender of ${titleOf("metric", metric)}`, h("small", {}, url)), section];
 }

@@ -2,6 +2,7 @@
 
 import { key } from "./api.js";
 import { h, link } from "./elements.js";
+import { choicesOf } from "./names.js";
 import { asking, changing } from "./parts.js";
 
 const ACCOUNT = "test-customer";
@@ -40,7 +41,7 @@ export function testEvent(metrics) {
   const text = h("code");
   let language = "curl";
   const choices = Object.keys(LANGUAGES).map((name) => h("button", { type: "button", class: "chip", click: () => write(name) }, name));
-  const send = asking(codes.length ? [["code", "Metric", { options: codes, input: () => write(language) }]] : [], "Send it from here", ({ code }) => planOf(code));
+  const send = asking(codes.length ? [["code", "Metric", { options: choicesOf("metric", codes), input: () => write(language) }]] : [], "Send it from here", ({ code }) => planOf(code));
   function write(name) {
     language = name;
     choices.forEach((one) => one.setAttribute("aria-pressed", one.textContent === name));

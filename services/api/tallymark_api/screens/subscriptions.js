@@ -5,11 +5,11 @@ import { some } from "./definitions.js";
 import { offer, opening, primary } from "./dialogs.js";
 import { allowancesEditor } from "./editors.js";
 import { badge, h, link, table } from "./elements.js";
-import { billingStart, day, dayInWords, many, midnight, wordsOf } from "./format.js";
+import { billingStart, day, endInWords, endOfDay, many, midnight, wordsOf } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
-import { titleOf } from "./names.js";
+import { fullTitleOf, named, titleOf } from "./names.js";
 import { asking, changing, group, input, live, shownIf, sure } from "./parts.js";
-import { TERMS, allowanceChanges, amountOf, capLines, conditionsOf, planInWords, scheduleOf, termInWords, termsOf } from "./terms.js";
+import { TERMS, allowanceChanges, allowanceLines, planInWords, scheduleOf, termInWords, termsOf } from "./terms.js";
 
 const STRIPE = "stripe"; // the source of the subscriptions that follow Stripe
 const BADGES = { trial: "warn", paused: "warn", scheduled: "plain", default: "plain" };
@@ -21,11 +21,12 @@ const AFTER_TRIAL = [["end", "return to the former plan"], ["continue", "stay on
 export const stateOf = ({ state, source }) => h("span", { class: "row" }, badge(state, BADGES[state]), source && badge(`managed by ${source === STRIPE ? "Stripe" : source}`, "plain"));
 
 const billingOf = (account) => ask("/v1/billing", { account });
-const timeIn = (billing) => (instant) => dayInWords(instant, billing.time_zone ?? "UTC");
+const zoneOf = (billing) => billing.time_zone ?? "UTC";
+const monthEnd = (billing) => endInWords(billing.period.end, zoneOf(billing));
 const ofStripe = (subscription) => subscription?.source === STRIPE && "Stripe manages this subscription. Change it in Stripe: the next comparison with Stripe may undo a change made here.";
 
 /** Returns the fields that say when a change takes effect. `usual` names the server's default. */
-const whenFields = (usual) => [input("when", "When", { options: [["", usual], ...WHEN.filter(([, words]) => words !== usual)] }), shownIf((valueOf) => valueOf("when") === "date", input("date", "Date", { type: "date", required: true }))];
+const whenFields = (usual, dateLabel = "Date") => [input("when", "When", { options: [["", usual], ...WHEN.filter(([, words]) => words !== usual)] }), shownIf((valueOf) => valueOf("when") === "date", input("date", dateLabel, { type: "date", required: true }))];
 const whenOf = ({ when, date }, zone) => (date ? midnight(date, zone) : when || undefined);
 const whenInWords = ({ when, date }) => (date ? `on ${date}` : wordsOf(WHEN, when));
 
@@ -41,7 +42,7 @@ const subscribeRequest = (account, values, zone) => ({
   first_month: values.first_month,
   trial_days: values.trial_days ? Number(values.trial_days) : undefined,
   after_trial: values.after_trial,
-  ends_at: values.ends ? midnight(values.ends, zone) : undefined,
+  ends_at: values.ends ? endOfDay(values.ends, zone) : undefined,
   version: values.version ? Number(values.version) : undefined,
   time_zone: values.time_zone,
   term: values.term || undefined,
@@ -49,7 +50,7 @@ const subscribeRequest = (account, values, zone) => ({
 
 async function subscribeForm(account, features) {
   const [plans, present, { day: hasDay }] = await Promise.all([allPlans(), subscriptionsOf(account), billingOf(account)]);
-  const choices = some(plans.filter(({ kind }) => kind !== "pack"), "a plan").map(({ code, name, kind }) => [code, `${name ? `${name} (${code})` : code}${kind === "add_on" ? ", an add-on" : ""}`]);
+  const choices = some(plans.filter(({ kind }) => kind !== "pack"), "a plan").map(({ code, kind }) => [code, `${fullTitleOf("plan", code)}${kind === "add_on" ? ", an add-on" : ""}`]);
   const exceptions = allowancesEditor(features, present[0]?.overrides ?? {}, "as in the plan");
   return asking([], "Subscribe", async (values) => {
     const [versions, subscriptions, billing, grants] = await Promise.all([versionsOf(values.plan), subscriptionsOf(account, { withPaused: true }), billingOf(account), grantsOf(account, features)]);
@@ -73,12 +74,12 @@ async function subscribeForm(account, features) {
         values.term && `One payment covers ${wordsOf(TERMS, values.term)}.`,
         old?.state === "paused" && "This ends the pause.",
         old?.state === "trial" && !request.trial_days && "This ends the trial.",
-        old?.next && `This replaces what is scheduled: ${scheduleOf(old, timeIn(billing))}`,
-        ...recurring.map((one) => `Its grant of ${termsOf(one, unitsOf(features)(one.feature))}, of ${one.feature} stays, and adds to the plan.`),
+        old?.next && `This replaces what is scheduled: ${scheduleOf(old, zoneOf(billing))}`,
+        ...recurring.map((one) => `Its grant of ${termsOf(one, unitsOf(features)(one.feature))}, of ${titleOf("feature", one.feature)} stays, and adds to the plan.`),
         ofStripe(old),
       ],
       work: async () => [await changing("POST", "/v1/subscriptions", request), await billingOf(account)],
-      done: ([made, since]) => `${account} ${made.state === "scheduled" ? "will be" : "is"} on ${planInWords(made)}. ${scheduleOf(made, timeIn(since))}`,
+      done: ([made, since]) => `${account} ${made.state === "scheduled" ? "will be" : "is"} on ${planInWords(made)}. ${scheduleOf(made, zoneOf(since))}`,
       isFinal: false,
     };
   },
@@ -90,7 +91,7 @@ async function subscribeForm(account, features) {
     input("term", "One payment covers", { options: [["", "unchanged, or the plan's term"], ...TERMS] }),
     input("trial_days", "Days of trial", { type: "number", min: 1, placeholder: "none" }),
     shownIf((valueOf) => valueOf("trial_days"), input("after_trial", "After the trial", { options: AFTER_TRIAL })),
-    input("ends", "Ends on, if ever", { type: "date" }),
+    input("ends", "Last day, if any", { type: "date" }),
     input("version", "Version", { type: "number", min: 1, placeholder: "unchanged, or current" }),
     !hasDay && input("time_zone", "Time zone of its months", { required: true, value: "UTC" }),
     input("has_exceptions", "Set exceptions for this account", { type: "checkbox" })),
@@ -98,17 +99,17 @@ async function subscribeForm(account, features) {
 }
 
 const cancelForm = (account, subscription, billing) => asking([], "Cancel the subscription", async (values) => ({
-  says: `The subscription of ${account} to ${subscription.plan} ends ${values.when ? whenInWords(values) : "at the end of its term, or of its trial"}. The account's grants stay.`,
+  says: `The subscription of ${account} to ${titleOf("plan", subscription.plan)} ends ${values.when ? whenInWords(values) : "at the end of its term, or of its trial"}. The account's grants stay.`,
   notes: [ofStripe(subscription)],
-  work: () => changing("POST", "/v1/subscriptions/cancel", { account, plan: subscription.plan, when: whenOf(values, billing.time_zone ?? "UTC") }),
+  work: () => changing("POST", "/v1/subscriptions/cancel", { account, plan: subscription.plan, when: values.date ? endOfDay(values.date, zoneOf(billing)) : values.when || undefined }),
   isFinal: false,
-}), whenFields("at the end of the term or trial"));
+}), whenFields("at the end of the term or trial", "Last day"));
 
 const seatsForm = (account, subscription, billing) => asking([], "Change the quantity", async (values) => ({
   says: `${account} gets ${planInWords({ ...subscription, quantity: Number(values.quantity) })}, ${values.when ? whenInWords(values) : "now, or at the term's end if it is a downgrade"}. A trial and other scheduled changes stay.`,
   notes: [`For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`, ofStripe(subscription)],
   work: () => changing("POST", "/v1/subscriptions/change",
-    { account, plan: subscription.plan, quantity: Number(values.quantity), when: whenOf(values, billing.time_zone ?? "UTC"), first_month: values.first_month }),
+    { account, plan: subscription.plan, quantity: Number(values.quantity), when: whenOf(values, zoneOf(billing)), first_month: values.first_month }),
   isFinal: false,
 }), input("quantity", "Quantity: seats or add-ons", { type: "number", min: 1, required: true, value: subscription.quantity }), whenFields("now, unless a downgrade"),
 input("first_month", "In the month of the change", { options: FIRST_MONTH.filter(([value]) => value !== "new") }));
@@ -116,9 +117,9 @@ input("first_month", "In the month of the change", { options: FIRST_MONTH.filter
 function pauseForm(account, subscription, billing) {
   const [action, title, verb] = subscription.state === "paused" ? ["resume", "Resume the subscription", "resumes"] : ["pause", "Pause the subscription", "pauses"];
   return asking([], title, async (values) => ({
-    says: `The subscription of ${account} to ${subscription.plan} ${verb} ${values.when ? whenInWords(values) : "now"}. It keeps its version, quantity, exceptions and rollover.`,
+    says: `The subscription of ${account} to ${titleOf("plan", subscription.plan)} ${verb} ${values.when ? whenInWords(values) : "now"}. It keeps its version, quantity, exceptions and rollover.`,
     notes: [action === "pause" && "The default plan holds during the pause.", ofStripe(subscription)],
-    work: () => changing("POST", `/v1/subscriptions/${action}`, { account, plan: subscription.plan, when: whenOf(values, billing.time_zone ?? "UTC") }),
+    work: () => changing("POST", `/v1/subscriptions/${action}`, { account, plan: subscription.plan, when: whenOf(values, zoneOf(billing)) }),
     isFinal: false,
   }), whenFields("now"));
 }
@@ -142,7 +143,7 @@ async function billingForm(account) {
     ...(known.day ? [] : [["since", "Since, if earlier than today", { type: "date" }]]),
   ], "Set the billing day", async ({ day: chosen, zone, since }) => {
     const billing = await billingOf(account);
-    const start = billing.day ? `when its current month ends, on ${timeIn(billing)(billing.period.end)}` : since ? `from ${since}` : "immediately";
+    const start = billing.day ? `when its current month ends, on ${monthEnd(billing)}` : since ? `from ${since}` : "immediately";
     const kept = [[billing.next_day, billing.next_time_of_day], [billing.day, billing.time_of_day]].find(([day]) => day === Number(chosen));
     return {
       says: `The billing months of ${account} start on ${billingStart(chosen, kept?.[1], zone)}. This takes effect ${start}.`,
@@ -156,13 +157,18 @@ function billingInWords(billing) {
   if (!billing.day) return "The account has no billing day, so it is billed by calendar month.";
   const present = billingStart(billing.day, billing.time_of_day, billing.time_zone);
   const later = billingStart(billing.next_day, billing.next_time_of_day, billing.next_time_zone);
-  return `Billing months start on ${present}${later === present ? "" : `; after this month on ${later}`}. This month ends on ${timeIn(billing)(billing.period.end)}.`;
+  return `Billing months start on ${present}${later === present ? "" : `; after this month on ${later}`}. This month ends on ${monthEnd(billing)}.`;
 }
 
 const pauseOf = ({ state }) => (state === "paused" ? "Resume" : "Pause");
 
-const included = ({ allowances, overrides }, unitOf) => h("div", {}, Object.entries(allowances).map(([code, one]) =>
-  h("div", {}, `${code}: ${amountOf(one, unitOf(code))} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), [conditionsOf(one, unitOf(code)), ...capLines(one, unitOf(code))].map((line) => h("small", {}, line)))));
+/** Returns a subscription's quantity, which counts seats if it is a base plan's and multiplies an allowance. */
+const quantityOf = ({ kind, quantity, allowances }) => (kind === "base" && Object.values(allowances).some((one) => one.per_seat) ? many(quantity, "seat") : quantity > 1 && `quantity ${quantity}`);
+
+const included = ({ allowances, overrides }, unitOf) => h("div", {}, Object.entries(allowances).map(([code, one]) => {
+  const [amount, ...conditions] = allowanceLines(code, one, unitOf(code));
+  return h("div", {}, named("feature", code), `: ${amount} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), conditions.map((line) => h("small", {}, line)));
+}));
 
 /** Returns the section with an account's subscriptions and billing day, and the forms that the key may use. */
 export async function subscriptionSection(account, features) {
@@ -175,9 +181,10 @@ export async function subscriptionSection(account, features) {
       one.state !== "scheduled" && opening(pauseOf(one), () => pauseForm(account, one, billing), `${pauseOf(one)} ${titleOf("plan", one.plan)}`),
       opening("Cancel", () => cancelForm(account, one, billing), `Cancel ${titleOf("plan", one.plan)}`));
     const rows = (subscriptions ?? []).map((one) => [
-      h("span", {}, link(["plans", one.plan], one.plan), [one.kind === "add_on" && "add-on", `version ${one.version}`, `quantity ${one.quantity}`, termInWords(one, timeIn(billing))].map((text) => text && h("small", {}, text))),
-      h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, billing.time_zone ?? "UTC")}`)),
-      included(one, unitsOf(features)), scheduleOf(one, timeIn(billing)) || "–", actions(one)]);
+      h("span", {}, link(["plans", one.plan], named("plan", one.plan)), h("small", {}, [one.kind === "add_on" && "add-on", `version ${one.version}`, quantityOf(one)].filter(Boolean).join(" · ")),
+        h("small", {}, termInWords(one, zoneOf(billing)))),
+      h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, zoneOf(billing))}`)),
+      included(one, unitsOf(features)), scheduleOf(one, zoneOf(billing)) || "–", actions(one)]);
     return [table([["plan", false], ["state", false], ["includes", false], ["scheduled", false], ["", false]], rows, subscriptions ? "No subscriptions." : "The key doesn't cover subscriptions."),
       h("p", { class: "row tools soft" }, billingInWords(billing))];
   }, { class: "wide" });

@@ -1,8 +1,9 @@
-// Describes allowances, caps and subscriptions in words, for the screens and the customer page.
+// Describes allowances, caps and subscriptions in words.
 //
 // `unit` is the name of the feature's unit, if it has one. `unitOf` returns that name for a feature's code.
 
-import { inUnit, many, number, wordsOf } from "./format.js";
+import { dayInWords, endInWords, inUnit, many, number, wordsOf } from "./format.js";
+import { fullTitleOf, isSwitch, titleOf } from "./names.js";
 
 export const EVERY = [["month", "each month"], ["day", "each day"], ["year", "each year"], ["", "once"]];
 
@@ -12,7 +13,7 @@ export const amountOf = ({ amount, every, per_seat: isPerSeat }, unit) => (amoun
 /** Returns the limit and the rollover of an allowance or a grant; nothing if it is unlimited. */
 export function conditionsOf({ amount, limit = "hard", max_overage: most, rollover }, unit) {
   const carried = rollover && `, rolls over${rollover.max ? ` up to ${inUnit(rollover.max, unit)}` : ""}${rollover.months ? ` for ${many(rollover.months, "month")}` : ""}`;
-  return amount === null ? "" : `${limit} limit${most ? ` with up to ${inUnit(most, unit)} over` : ""}${carried || ""}`;
+  return amount === null ? "" : `${limit} limit${most ? ` with up to ${inUnit(most, unit)} of overage` : ""}${carried || ""}`;
 }
 
 /** Returns a cap's amount. */
@@ -29,10 +30,17 @@ export function capInWords({ amount, every, from_first_use: isFromUse, per, amou
 }
 
 /** Returns a line for each cap of a feature or of an allowance. */
-export const capLines = ({ caps = [] }, unit) => caps.map((cap) => `cap ${cap.code}: ${capInWords(cap, unit)}`);
+export const capLines = ({ caps = [] }, unit) => caps.map((cap) => `cap ${cap.name || cap.code}: ${capInWords(cap, unit)}`);
+
+/** Returns what a plan includes of a feature, and then its conditions and caps. A switch is on, and seats are a number. */
+export function allowanceLines(code, allowance, unit) {
+  if (!isSwitch(code)) return [amountOf(allowance, unit), conditionsOf(allowance, unit), ...capLines(allowance, unit)];
+  return [allowance.amount === null ? "on" : `${inUnit(allowance.amount, unit)}${allowance.per_seat ? " per seat" : ""}`];
+}
 
 /** Returns the caps of a feature or of an allowance in full, by name, for `differences`. */
-export const capEntries = ({ caps = [] }, unit, of = "") => caps.map((cap) => [`Cap ${cap.code}${of}`, capInWords(cap, unit, Infinity)]);
+export const capEntries = ({ caps = [] }, unit, of = "") =>
+  caps.map((cap) => [`Cap ${cap.code}${of}`, `${cap.name ? `“${cap.name}”, ` : ""}${capInWords(cap, unit, Infinity)}`]);
 
 /** Returns all terms of an allowance or a grant, without its caps. */
 export const termsOf = (allowance, unit) => (allowance ? [amountOf(allowance, unit), conditionsOf(allowance, unit)].filter(Boolean).join(", ") : "not included");
@@ -47,31 +55,32 @@ export function differences(before, after, missing = "none") {
   return names.map((name) => `${name}: ${before ? `${before.get(name) ?? missing} → ` : ""}${after.get(name) ?? missing}`);
 }
 
-const byFeature = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [code, termsOf(one, unitOf(code))]));
-const byCap = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, unitOf(code), ` of ${code}`)));
+const byFeature = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [fullTitleOf("feature", code), termsOf(one, unitOf(code))]));
+const byCap = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, unitOf(code), ` of ${fullTitleOf("feature", code)}`)));
 
 /** Returns a line for each feature whose allowance differs, and for each cap that does. */
 export const allowanceChanges = (before, after, unitOf) => [
   ...differences(byFeature(before, unitOf), byFeature(after, unitOf), termsOf(null)), ...differences(byCap(before, unitOf), byCap(after, unitOf))];
 
 /** Returns the plan, the version and the quantity of a subscription or of a bill's line. */
-export const planInWords = ({ plan, version, quantity }) => `${plan}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;
+export const planInWords = ({ plan, version, quantity }) => `${titleOf("plan", plan)}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;
 
-/** Returns the sentences about a subscription's start, its trial, its pause and its next change. `timeOf` says an instant. */
-export function scheduleOf({ plan, version, quantity, state, started_at: start, trial_ends_at: trialEnd, ends_at: end, next }, timeOf) {
+/** Returns the sentences about a subscription's start, its trial, its pause and its next change. `zone` is that of its days. */
+export function scheduleOf({ plan, version, quantity, state, started_at: start, trial_ends_at: trialEnd, ends_at: end, next }, zone) {
+  const timeOf = (instant) => dayInWords(instant, zone);
   const isChange = next?.plan && (next.plan !== plan || next.version !== version || next.quantity !== quantity);
   const isTrialOnly = end && end === trialEnd;
   return [
     state === "scheduled" && `Starts on ${timeOf(start)}.`,
-    trialEnd && `${isTrialOnly ? "Ends with the trial" : "The trial ends"} on ${timeOf(trialEnd)}.`,
+    trialEnd && `${isTrialOnly ? "Ends with the trial" : "The trial ends"} on ${endInWords(trialEnd, zone)}.`,
     state === "paused" && (next?.plan ? `Resumes on ${timeOf(next.at)}.` : "Paused."),
     next && !next.plan && next.at !== end && `Pauses on ${timeOf(next.at)}.`,
     isChange && `Changes to ${planInWords(next)}, on ${timeOf(next.at)}.`,
-    end && !isTrialOnly && !(isChange && next.at === end) && `Ends on ${timeOf(end)}.`,
+    end && !isTrialOnly && !(isChange && next.at === end) && `Ends on ${endInWords(end, zone)}.`,
   ].filter(Boolean).join(" ");
 }
 
 export const TERMS = [["month", "a month"], ["year", "a year"]];
 
 /** Returns the words for a paid term; nothing if it is the account's billing month. */
-export const termInWords = ({ state, term, anchor, term_ends_at: end }, timeOf) => (end && state !== "trial" && (anchor || term === "year") ? `${term}ly term until ${timeOf(end)}` : "");
+export const termInWords = ({ state, term, anchor, term_ends_at: end }, zone) => (end && state !== "trial" && (anchor || term === "year") ? `${term}ly term until ${endInWords(end, zone)}` : "");

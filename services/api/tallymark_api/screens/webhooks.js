@@ -4,6 +4,7 @@ import { ask } from "./api.js";
 import { offer, opening, primary } from "./dialogs.js";
 import { h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
+import { named } from "./names.js";
 import { act, asking, changing, live, sure } from "./parts.js";
 
 const state = (hook) => (hook.paused ? `paused: ${hook.paused}` : hook.pending ? `${number(hook.pending)} to be retried` : "up to date");
@@ -41,8 +42,8 @@ export async function webhook([id]) {
   const hook = await ask(path);
   const letters = async () => {
     const found = await ask(`${path}/dead-letters`);
-    return [table([["alert", false], ["account", false], ["metric", false], ["attempts", true], ["last error", false]], found.dead_letters.map(({ alert, attempts, error }) => [
-      moment(alert.triggered_at, time(alert.triggered_at, "UTC")), link(["accounts", alert.account], alert.account), alert.metric, attempts, error,
+    return [table([["alert", false], ["account", false], ["about", false], ["attempts", true], ["last error", false]], found.dead_letters.map(({ alert, attempts, error }) => [
+      moment(alert.triggered_at, time(alert.triggered_at, "UTC")), link(["accounts", alert.account], alert.account), alert.feature ? named("feature", alert.feature) : named("metric", alert.metric), attempts, error,
     ]), "Every alert was delivered or will be retried.")];
   };
   return [hook.url,
