@@ -139,8 +139,8 @@ export async function accountMetric([name, code], settings) {
   const events = h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), list);
   offer(events, correctionForm(metric, name, span, () => list.replaceChildren(...eventList(name, code, span))));
   return [`${name}, ${titleOf("metric", code)}`,
-    h("h1", {}, link(["accounts", name], name), h("small", {}, metricLink(code), ` — days in ${metric.time_zone}`,
-      billing.day && [`. The account's billing months start on ${billingStart(billing.day, billing.time_of_day, billing.time_zone)}, so `, link(["bills", name], "its bills"), " may have different totals"])),
+    h("h1", {}, link(["accounts", name], name), ` › ${titleOf("metric", code)}`, h("small", {}, link(["metrics", code], "All accounts"), ` · Days are in ${metric.time_zone}`,
+      billing.day && [`. The account's billing months start on ${billingStart(billing.day, billing.time_of_day, billing.time_zone)}, so `, link(["bills", name], "its bills"), " may have different totals"], ".")),
     spanLinks(span, metric.time_zone, screen),
     totals(metric, name, span, screen),
     breakdowns(metric, name, span, screen),

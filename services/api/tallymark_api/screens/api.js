@@ -76,6 +76,9 @@ function documentIn(text) {
 const OWN = "tallymark."; // how the codes of metrics begin that features and senders keep their records in
 let metrics;
 
+/** How the code of the metric begins that has a feature's grants. */
+export const GRANTS = `${OWN}grants.`;
+
 /** Returns whether a metric is one in which a feature or a sender keeps its records. */
 export const isInternal = (code) => code.startsWith(OWN);
 

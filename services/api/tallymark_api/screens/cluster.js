@@ -125,4 +125,4 @@ export function clusterLine() {
 }
 
 /** All stores and partitions. */
-export const cluster = async () => ["Cluster", h("h1", {}, "Cluster"), health(), live("Stores", stores, { class: "wide" }), live("Partitions", partitions, { class: "wide" })];
+export const cluster = async () => ["Cluster", h("h1", {}, "Cluster", h("small", {}, "The stores, and the partitions that they hold.")), health(), live("Stores", stores, { class: "wide" }), live("Partitions", partitions, { class: "wide" })];

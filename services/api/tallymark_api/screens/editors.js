@@ -2,7 +2,7 @@
 
 import { h } from "./elements.js";
 import { listOf } from "./format.js";
-import { titleOf } from "./names.js";
+import { isSwitch, titleOf } from "./names.js";
 import { AMOUNT, group, input, shownIf } from "./parts.js";
 import { EVERY } from "./terms.js";
 
@@ -104,10 +104,11 @@ const planFields = (prefix, known) => [
 /**
  * Returns the `fields` of an optional allowance, and `read`, which returns the allowance in a form's values, or null.
  * @param {object|undefined} known the present allowance
- * @param {object} choices `none` names the lack of an allowance; `isOfPlan` adds seats, rollover and caps. In a form whose `kind` is a pack, only an amount is asked for.
+ * @param {object} choices `none` names the lack of an allowance; `isOfPlan` adds seats, rollover and caps; `isAccess`: no metric draws on the feature.
+ *   In a form whose `kind` is a pack, only an amount is asked for.
  */
-export function allowanceEditor(title, prefix, known, { none, isOfPlan = false }) {
-  const choices = [["", none], ["amount", "an amount"], ["unlimited", "access without a limit"]];
+export function allowanceEditor(title, prefix, known, { none, isOfPlan = false, isAccess = false }) {
+  const choices = [["", none], ["amount", isAccess ? "a number, such as seats" : "an amount"], ["unlimited", isAccess ? "access: it is on" : "access without a limit"]];
   const caps = isOfPlan && capsEditor(prefix, known?.caps);
   const fields = group(title,
     input(`${prefix}includes`, "Includes", { options: choices, value: known && (known.amount === null ? "unlimited" : "amount") }),
@@ -130,7 +131,7 @@ export function allowanceEditor(title, prefix, known, { none, isOfPlan = false }
 /** Returns the `fields` of the allowances of all features, and `read`, which returns the chosen allowances by feature. */
 export function allowancesEditor(features, allowances, none) {
   const known = new Map(Object.entries(allowances));
-  const editors = [...new Set([...known.keys(), ...features.map(({ code }) => code)])].map((code) => [code, allowanceEditor(titleOf("feature", code), `${code} `, known.get(code), { none, isOfPlan: true })]);
+  const editors = [...new Set([...known.keys(), ...features.map(({ code }) => code)])].map((code) => [code, allowanceEditor(titleOf("feature", code), `${code} `, known.get(code), { none, isOfPlan: true, isAccess: isSwitch(code) })]);
   return {
     fields: editors.map(([, { fields }]) => fields),
     read: (values) => Object.fromEntries(editors.map(([code, { read }]) => [code, read(values)]).filter(([, allowance]) => allowance)),

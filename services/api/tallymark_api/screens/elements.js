@@ -128,7 +128,9 @@ export const badge = (text, kind = "") => h("span", { class: `badge ${kind}` }, 
 /** Returns the number that a section is about, in smaller type where it lacks room. */
 export function figure(total, words = "", unit = null) {
   const text = inUnit(total, unit) + words;
-  return h("p", { class: `figure ${text.length > 16 ? "longer" : text.length > 9 ? "long" : ""}`, title: isCut(total) && total }, text);
+  const shown = h("p", { class: "figure", title: isCut(total) && total }, text);
+  shown.style.setProperty("--length", text.length);
+  return shown;
 }
 
 /** Returns a bar that is filled to a part of 1; `kind` as for `badge`. The numbers must stand beside it. */

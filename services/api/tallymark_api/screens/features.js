@@ -1,6 +1,6 @@
 // The section that lists, creates and changes features: their units, rates, alert thresholds, caps and default allowances.
 
-import { allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "./api.js";
+import { GRANTS, allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "./api.js";
 import { deleteUnused, reaching } from "./definitions.js";
 import { offer, opening } from "./dialogs.js";
 import { PERCENTS, allowanceEditor, capsEditor, nameField, pairsEditor } from "./editors.js";
@@ -10,7 +10,6 @@ import { codeOf, fullTitleOf, named, titleOf } from "./names.js";
 import { asking, changing, group, input, live, shownIf } from "./parts.js";
 import { capEntries, capLines, differences, termsOf } from "./terms.js";
 
-const GRANTS = "tallymark.grants."; // begins the code of the metric that has a feature's grants
 const DRAWING = ["count", "sum"]; // the aggregations of the metrics that can draw on a feature
 const BY = "by "; // before a dimension, in the choice of a rate
 const DECIMALS_MAX = 12; // of a unit

@@ -18,7 +18,7 @@ async function list() {
       one.name, one.allow.join(", "), [...one.accounts, ...one.metrics].join(", ") || "everything", day(one.created_at, "UTC"),
       one.expires_at ? day(one.expires_at, "UTC") : "–",
       sure("Revoke", () => revoke(one.name)),
-    ]), "No keys yet."),
+    ]), "No keys yet. A key gives an application or a person some rights."),
   ];
 }
 

@@ -1,9 +1,9 @@
 // Running operations, and the audit log.
 
-import { ask } from "./api.js";
+import { GRANTS, ask } from "./api.js";
 import { address, badge, h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
-import { titleOf } from "./names.js";
+import { fullTitleOf, titleOf } from "./names.js";
 import { input, live } from "./parts.js";
 
 const COLUMNS = [["when (UTC)", false], ["change", false], ["of", false], ["accounts", false], ["key", false], ["reason", false], ["state", false]];
@@ -31,10 +31,17 @@ function stateOf({ name, state, error, done, total, waits_for: waitsFor }) {
   return [total > 0 && h("progress", { max: total, value: String(done), "aria-label": text }), ` ${name}: ${text}`, waitsFor && `; waiting: ${waitsFor}`];
 }
 
+/** Returns the metrics, the feature or the plan that a change is about, by their names. */
+function subjectOf({ kind, metrics, subject }) {
+  const names = metrics.map((code) => (code.startsWith(GRANTS) ? titleOf("feature", code.slice(GRANTS.length)) : titleOf("metric", code)));
+  if (!metrics.length) return kind in KINDS ? fullTitleOf("plan", subject) : subject;
+  return [names.join(", "), subject].filter(Boolean).join(": ");
+}
+
 const rowOf = (one) => [
   moment(one.requested_at, time(one.requested_at, "UTC")),
   KINDS[one.kind] ?? one.kind.replaceAll("_", " "),
-  [one.metrics.map((code) => titleOf("metric", code)).join(", "), one.subject].filter(Boolean).join(": "),
+  subjectOf(one),
   h("span", { class: "row" }, one.accounts.map((account, place) => [place > 0 && BETWEEN[one.kind], link(["operations"], account, { account })])),
   one.key ? link(["operations"], one.key, { key: one.key }) : "–",
   one.reason,

@@ -83,7 +83,9 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
     last = fresh.outerHTML;
     keepOpen(body, fresh);
     body.className = "";
+    const scrolled = body.querySelector(".sideways")?.scrollLeft;
     body.replaceChildren(...fresh.childNodes);
+    body.querySelector(".sideways")?.scrollTo(scrolled, 0);
     if (opens) openerOf(opens)?.focus({ preventScroll: true });
   };
   /** Reads the figures for a new question: an error replaces the figures of the earlier question. */

@@ -181,8 +181,8 @@ export async function subscriptionSection(account, features) {
       one.state !== "scheduled" && opening(pauseOf(one), () => pauseForm(account, one, billing), `${pauseOf(one)} ${titleOf("plan", one.plan)}`),
       opening("Cancel", () => cancelForm(account, one, billing), `Cancel ${titleOf("plan", one.plan)}`));
     const rows = (subscriptions ?? []).map((one) => [
-      h("span", {}, link(["plans", one.plan], named("plan", one.plan)), h("small", {}, [one.kind === "add_on" && "add-on", `version ${one.version}`, quantityOf(one)].filter(Boolean).join(" · ")),
-        h("small", {}, termInWords(one, zoneOf(billing)))),
+      h("span", {}, link(["plans", one.plan], named("plan", one.plan)),
+        [one.kind === "add_on" && "add-on", quantityOf(one), `version ${one.version}`, termInWords(one, zoneOf(billing))].map((text) => text && h("small", {}, text))),
       h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, zoneOf(billing))}`)),
       included(one, unitsOf(features)), scheduleOf(one, zoneOf(billing)) || "–", actions(one)]);
     return [table([["plan", false], ["state", false], ["includes", false], ["scheduled", false], ["", false]], rows, subscriptions ? "No subscriptions." : "The key doesn't cover subscriptions."),

@@ -32,10 +32,12 @@ export function capInWords({ amount, every, from_first_use: isFromUse, per, amou
 /** Returns a line for each cap of a feature or of an allowance. */
 export const capLines = ({ caps = [] }, unit) => caps.map((cap) => `cap ${cap.name || cap.code}: ${capInWords(cap, unit)}`);
 
-/** Returns what a plan includes of a feature, and then its conditions and caps. A switch is on, and seats are a number. */
+/** Returns what a plan includes of a feature that no metric draws on: a switch is on, and seats are a number. */
+const accessOf = ({ amount, per_seat: isPerSeat }, unit) => (amount === null ? "on" : `${inUnit(amount, unit)}${isPerSeat ? " per seat" : ""}`);
+
+/** Returns what a plan includes of a feature, and then its conditions and caps. */
 export function allowanceLines(code, allowance, unit) {
-  if (!isSwitch(code)) return [amountOf(allowance, unit), conditionsOf(allowance, unit), ...capLines(allowance, unit)];
-  return [allowance.amount === null ? "on" : `${inUnit(allowance.amount, unit)}${allowance.per_seat ? " per seat" : ""}`];
+  return isSwitch(code) ? [accessOf(allowance, unit)] : [amountOf(allowance, unit), conditionsOf(allowance, unit), ...capLines(allowance, unit)];
 }
 
 /** Returns the caps of a feature or of an allowance in full, by name, for `differences`. */
@@ -55,7 +57,8 @@ export function differences(before, after, missing = "none") {
   return names.map((name) => `${name}: ${before ? `${before.get(name) ?? missing} → ` : ""}${after.get(name) ?? missing}`);
 }
 
-const byFeature = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [fullTitleOf("feature", code), termsOf(one, unitOf(code))]));
+const byFeature = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).map(([code, one]) =>
+  [fullTitleOf("feature", code), (isSwitch(code) ? accessOf : termsOf)(one, unitOf(code))]));
 const byCap = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, unitOf(code), ` of ${fullTitleOf("feature", code)}`)));
 
 /** Returns a line for each feature whose allowance differs, and for each cap that does. */

@@ -93,7 +93,7 @@ const byGroup = ({ rows }, key) => new Map(rows.map((row) => [JSON.stringify(row
 /** Returns a section for each dimension, with what has grown. */
 export function breakdowns(metric, account, span, parts) {
   const earlier = before(span, metric.time_zone);
-  return metric.dimensions.map(({ key }) => live(`By ${key}`, async () => {
+  return metric.dimensions.map(({ key }, place) => live(`By ${key}`, async () => {
     const [now, then] = await Promise.all([span, earlier].map((one) => ask("/v1/usage", { metric: metric.code, account, ...asked(one), group_by: key })));
     const [found, old] = [byGroup(now, key), byGroup(then, key)];
     const groups = [...new Set([...found.keys(), ...old.keys()])].map((text) => ({ value: JSON.parse(text), total: found.get(text) ?? "0", before: old.get(text) ?? "0" }));
@@ -101,7 +101,7 @@ export function breakdowns(metric, account, span, parts) {
     const named = (value) => (typeof value === "string" && value ? link(parts, value, { ...span.settings, [`filter.${key}`]: value }) : groupName(value));
     const rows = groups.map((one) => [named(one.value), one.total, one.before, difference(one.total, one.before), change(one.total, one.before)]);
     return [table([[key, false], [span.name, true], [earlier.name, true], ["difference", true, false, true], ["%", true, true]], rows, "No usage.", fileOf(metric, account, span, `by ${key}`))];
-  }));
+  }, { class: metric.dimensions.length % 2 === 1 && place === metric.dimensions.length - 1 && "wide" }));
 }
 
 /** Returns a table of the accounts with the largest totals. */
