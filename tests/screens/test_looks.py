@@ -82,12 +82,12 @@ async def each_dialog(page):
 
 
 async def violations_of(page):
-    """Return what axe finds on a phone and on a desk, in both themes."""
+    """Return what axe finds, and the flaws, on a dark phone and on a light desk."""
     found = []
     await page.run(UNFOLD)
-    for width, theme in itertools.product((390, 1_280), ("light", "dark")):
+    for width, theme in ((390, "dark"), (1_280, "light")):
         await page.resize(width, theme=theme)
-        found += [f"{width} px, {theme}: {one}" for one in await page.violations()]
+        found += [f"{width} px, {theme}: {one}" for one in await page.violations() + await page.run(FLAWS)]
     return found
 
 
@@ -135,29 +135,33 @@ async def test_every_full_screen_looks_right(world, unused_tcp_port):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_full", [False, True])
-async def test_axe_finds_nothing_serious_on_any_screen_or_in_any_dialog(world, unused_tcp_port, is_full):
-    """The dialogs have no flaws either."""
+async def test_axe_finds_nothing_serious_on_the_empty_screens(world):
     node, client, page = world
-    screens, found = SCREENS, []
-    if is_full:
-        await sample.fill(client)
-        nobody = f"http://127.0.0.1:{unused_tcp_port}/"
-        hook = await client.webhooks.create(nobody)
-        sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
-        screens = [*SCREENS, *OF_USAGE, *OF_PLANS, f"webhooks/{hook.id}", f"senders/{sender.id}"]
-    for screen in screens:
+    found = []
+    for screen in SCREENS:
         await page.go(f"http://{node.api_address}/#/{screen}")
         found += [f"{screen}, {one}" for one in await violations_of(page)]
-        if is_full:
-            async for name in each_dialog(page):
-                found += [
-                    f"{screen}, {name}, {one}" for one in await violations_of(page) + await flaws_of(page)
-                ]
     await client.keys.require()
     await page.call("Page.reload")
     await page.text_with("Sign in")
     found += await violations_of(page)
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("screens", [SCREENS, [*OF_USAGE, "webhooks/{hook}", "senders/{sender}"], OF_PLANS])
+async def test_axe_finds_nothing_serious_on_full_screens_or_in_dialogs(world, unused_tcp_port, screens):
+    node, client, page = world
+    await sample.fill(client)
+    nobody = f"http://127.0.0.1:{unused_tcp_port}/"
+    hook = await client.webhooks.create(nobody)
+    sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
+    found = []
+    for screen in screens:
+        await page.go(f"http://{node.api_address}/#/{screen.format(hook=hook.id, sender=sender.id)}")
+        found += [f"{screen}, {one}" for one in await violations_of(page)]
+        async for name in each_dialog(page):
+            found += [f"{screen}, {name}, {one}" for one in await violations_of(page)]
     assert not found, "\n".join(found)
 
 

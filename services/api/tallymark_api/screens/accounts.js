@@ -68,13 +68,12 @@ async function months(account, features, billing) {
 function ownPage(name, features, mayCredit) {
   const setsCaps = input("sets_caps", "The customer may set their own caps, such as a budget for overage", { type: "checkbox" });
   const made = h("p", { role: "status" });
-  const codes = (some) => some.map(({ code }) => code).join(",");
   return h("section", { class: "wide" }, h("h2", {}, "Customer page"),
     h("p", { class: "soft" }, "The link shows only this account's usage, and is valid for one day."),
     mayCredit && features.length > 0 && h("div", { class: "row" }, setsCaps),
     act("Create a link", async () => {
-      const [{ token }, metrics] = await Promise.all([ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400, sets_caps: setsCaps.control.checked } }), allMetrics()]);
-      made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token, metrics: codes(metrics), features: codes(features) })}` }, `Usage of ${name}`));
+      const { token } = await ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400, sets_caps: setsCaps.control.checked } });
+      made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token })}` }, `Usage of ${name}`));
     }), made);
 }
 

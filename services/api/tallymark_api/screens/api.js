@@ -24,10 +24,6 @@ export const key = {
     if (text) sessionStorage.setItem(KEY, text);
     else sessionStorage.removeItem(KEY);
   },
-  /** Takes a key for this page alone, which may be in another site's frame, where nothing can be kept. */
-  borrow: (text) => {
-    secret = text;
-  },
 };
 
 function addressOf(path, parameters) {

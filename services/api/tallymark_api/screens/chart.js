@@ -19,7 +19,7 @@ function topOf(values) {
 
 /**
  * Returns a chart.
- * @param {Array<{name: string, total: string, count: number, href: string, mark: string}>} bars `mark` is a shorter name, for the axis
+ * @param {Array<{name: string, total: string, count: number, href: string}>} bars
  * @param {string} label what the values are
  * @param {string} by what a bar stands for: hour, day or month
  * @param {string} file the name of a file with the same numbers
@@ -42,7 +42,7 @@ export function chart(bars, label, by, file) {
   const marks = h("div", { class: "marks", "aria-hidden": "true" });
   marks.style.gridTemplateColumns = `repeat(${bars.length}, minmax(0, 1fr))`;
   for (let place = 0; place < bars.length && (place === 0 || bars.length - place >= every / 2); place += every) {
-    const mark = h("span", {}, bars[place].mark ?? (by === "day" ? bars[place].name.slice(5) : bars[place].name));
+    const mark = h("span", {}, by === "day" ? bars[place].name.slice(5) : bars[place].name);
     mark.style.gridColumn = `${place + 1} / span ${Math.min(every, bars.length - place)}`;
     marks.append(mark);
   }

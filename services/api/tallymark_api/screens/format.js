@@ -5,22 +5,11 @@ import { nowMs } from "./clock.js";
 /** Returns how many decimals a number has that is given as text. */
 export const decimals = (text) => (/^-?\d+\.(\d+)$/.exec(text ?? "")?.[1] ?? "").length;
 
-let language; // of a customer; none: English numbers, and dates such as 2026-11-30
-
-/** Has numbers and dates shown in a language, such as de-CH. A tag that is none gives the browser's language. */
-export function speak(tag) {
-  try {
-    [language = navigator.language] = Intl.NumberFormat.supportedLocalesOf(tag || []);
-  } catch {
-    language = navigator.language;
-  }
-}
-
 /** Returns a number for the scale of a chart that ends at `top`. */
-export const rounded = (value, top) => value.toLocaleString(language ?? "en", { notation: top >= 1e6 ? "compact" : "standard", maximumSignificantDigits: 3 });
+export const rounded = (value, top) => value.toLocaleString("en", { notation: top >= 1e6 ? "compact" : "standard", maximumSignificantDigits: 3 });
 
-/** Returns a date such as 2026-11-30 with the parts that `Intl.DateTimeFormat` is asked for, in the language of the page. */
-export const dateIn = (date, parts) => new Intl.DateTimeFormat(language ?? "en", { timeZone: "UTC", ...parts }).format(new Date(`${date}T00:00Z`));
+/** Returns a date such as 2026-11-30 with the parts that `Intl.DateTimeFormat` is asked for. */
+export const dateIn = (date, parts) => new Intl.DateTimeFormat("en", { timeZone: "UTC", ...parts }).format(new Date(`${date}T00:00Z`));
 
 const [DECIMALS_MAX, SHOWN_DIGITS] = [6, 3];
 
@@ -38,9 +27,6 @@ export function number(text, places = 0) {
 }
 
 function exactly(whole, padded) {
-  if (language && /^-?\d+$/.test(whole)) { // `Intl` takes a text exactly
-    return new Intl.NumberFormat(language, { minimumFractionDigits: padded.length, maximumFractionDigits: padded.length }).format(`${whole}.${padded || 0}`);
-  }
   return whole.replace(/\B(?=(\d{3})+$)/g, ",") + (padded ? `.${padded}` : "");
 }
 
@@ -57,8 +43,7 @@ export function inUnit(text, unit) {
   if (!isCurrency(unit)) return `${exactly(sign + whole, fraction ?? "")} ${unit}`;
   const [symbol, shown] = CURRENCIES.get(unit);
   const digits = (fraction ?? "").padEnd(shown, "0");
-  if (!language) return sign + symbol + exactly(whole, digits);
-  return new Intl.NumberFormat(language, { style: "currency", currency: unit, currencyDisplay: "narrowSymbol", minimumFractionDigits: digits.length, maximumFractionDigits: digits.length }).format(text);
+  return sign + symbol + exactly(whole, digits);
 }
 
 /** Returns a whole number divided by 10 to a power, as a decimal number. */
@@ -87,7 +72,7 @@ export function change(now, before) {
   const [one, other] = [Number(now), Number(before)];
   if (!other || !Number.isFinite(one / other)) return one ? "new" : "";
   const part = Math.round(100 * (one / other - 1));
-  return `${part > 0 ? "+" : part < 0 ? "−" : "±"}${Math.abs(part).toLocaleString(language ?? "en")} %`;
+  return `${part > 0 ? "+" : part < 0 ? "−" : "±"}${Math.abs(part).toLocaleString("en")} %`;
 }
 
 /** Returns the exact difference of two decimal numbers, with its sign. */
