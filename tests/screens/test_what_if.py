@@ -6,8 +6,8 @@ import pytest
 
 from tallymark import Allowance, Event, Plan
 
-from .test_looks import flaws_of
-from .test_plans import CLOSE, OPEN, SCRIPT, submit, world  # noqa: F401
+from .test_looks import CLOSE, flaws_of
+from .test_plans import OPEN, SCRIPT, submit, world  # noqa: F401
 
 pytestmark = pytest.mark.ci
 

@@ -69,6 +69,6 @@ export async function alerts() {
     h("h1", {}, "Alerts", h("small", {}, "You set alerts with ", link(["plans"], "features and metrics"), ", and ", link(["webhooks"], "webhooks"), " deliver them.")),
     h("section", { class: "wide" }, h("dl", { class: "kinds" },
       kind("Reached, or fell below", "An account's usage has reached a threshold of a metric, an allowance or a cap, or little is left."),
-      kind("On course to run out", "At its recent pace, an account will use its allowance up before the allowance resets. This is an estimate, raised once in each window, for features that ask for it."))),
+      kind("On course to run out", "At its recent pace, an account will use up its allowance before the reset, or its credits within 14 days. This is an estimate. It comes once in each window or after a top-up, for features that ask for it."))),
     live("Newest first", () => latestAlerts(), { class: "wide" })];
 }
