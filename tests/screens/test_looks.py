@@ -15,7 +15,7 @@ from tallymark_node.cli.demo import git_history, git_log
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.boundaries import ALL_TIME
 
-from . import sample, screenshots
+from . import component_screenshot, sample, screenshots
 from .browser import browser
 
 pytestmark = pytest.mark.ci
@@ -211,6 +211,7 @@ async def test_the_check_finds_flaws():
 @pytest.mark.long
 async def test_the_screenshots_of_the_readme_can_be_taken(tmp_path):
     await screenshots.take(tmp_path)
+    await component_screenshot.take(tmp_path / "usage-component.png")
     assert {path.name for path in tmp_path.glob("*.png")} == {
         path.name for path in screenshots.FOLDER.glob("*.png")
     }

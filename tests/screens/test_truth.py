@@ -38,7 +38,7 @@ async def test_a_name_is_found_without_its_case_and_accents_and_no_account_is_ma
         ("müller", "4,999"),
         ("soren", "Søren B"),
         ("MULLER", "4,999"),
-        ("nobody", "No such account"),
+        ("nobody", "No account meets these filters"),
     ):
         await page.fill("account", typed, within="header")
         await page.run("document.querySelector('header form').requestSubmit()")
