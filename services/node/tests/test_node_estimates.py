@@ -30,7 +30,7 @@ def march(day, hour=0):
 
 
 @contextlib.asynccontextmanager
-async def site(folder):
+async def site(folder, nodes=None):
     settings = Settings(port=0, data_dir=str(folder), partition_count=1, test_clock="2027-02-01")
     async with dev.running(settings) as node, AsyncClient(node.address) as client:
         models = [DimensionFilter(key="region"), DimensionFilter(key="model")]
@@ -40,6 +40,8 @@ async def site(folder):
         await client.features.create(Feature("api", draws, name="API calls"))
         await client.plans.create(Plan("hard", {"api": Allowance(2_000)}))
         await client.plans.create(Plan("soft", {"api": Allowance(2_000, limit="soft")}))
+        if nodes is not None:
+            nodes.append(node)
         yield client
 
 
@@ -191,3 +193,22 @@ async def test_seats_have_no_estimate(tmp_path):
         await client.grant("acme", "members", 5)
         found = await client.entitlement("acme", "members")
         assert (found.is_switch, found.amount, found.estimate) == (True, 5, None)
+
+
+async def test_the_pace_counts_spilled_days_and_many_cells(tmp_path):
+    async with site(tmp_path, nodes := []) as client:
+        await client.advance_clock(to=march(15))
+        await client.grant("acme", "api", 1_000)
+        await use(client, "acme", 1, [10] * 14, model="large")
+        regions = [{"region": str(number)} for number in range(3_000)]
+        await client.ingest(
+            [Event("wide", "calls", 1, march(day), one) for day in range(8, 15) for one in regions]
+        )
+        await client.advance_clock(seconds=1)
+        parts = nodes[0]._store
+        await parts.spilling.spill(parts.store.partitions[0], 1.0)
+        assert parts.store.partitions[0].fold.state.spilled_cell_count > 21_000
+        for _ in range(2):
+            assert (await pace(client, "acme"), await pace(client, "wide")) == ((100, 7), (3_000, 7))
+        page = await client.customers("api", order="runs_out")
+        assert [row.account for row in page.rows] == ["acme", "wide"]

@@ -7,10 +7,12 @@ import datetime as dt
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from click.testing import CliRunner
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_node.main import cli
 
 pytestmark = pytest.mark.ci
 
@@ -61,6 +63,7 @@ async def raised(client):
     return [(one.account, one.triggered_at.date()) for one in await client.list_alerts()]
 
 
+@pytest.mark.long
 async def test_an_account_gets_one_alert_in_each_window(tmp_path):
     async with site(tmp_path) as client, webhook(client) as hooked:
         for account in ("acme", "slow"):
@@ -80,6 +83,8 @@ async def test_an_account_gets_one_alert_in_each_window(tmp_path):
         assert len(await raised(client)) == 1, "neither an upgrade nor a restart repeats the alert"
         await use(client, range(32, 35), acme=100)
         assert [day.month for _, day in await raised(client)] == [3, 4]
+    checked = await asyncio.to_thread(CliRunner().invoke, cli, ["verify", "--data-dir", str(tmp_path)])
+    assert checked.exit_code == 0, checked.output
 
 
 async def test_credits_raise_an_alert_two_weeks_ahead_and_again_after_a_top_up(tmp_path):
@@ -100,6 +105,7 @@ async def test_a_long_advance_of_the_clock_misses_no_alert(tmp_path):
         assert await raised(client) == [("acme", march(4).date())]
 
 
+@pytest.mark.long
 async def test_the_leader_raises_alerts_by_itself_once_the_feature_asks_for_them(tmp_path):
     async with site(tmp_path) as client:
         await client.features.update(Feature("api", [Draw("calls")]))

@@ -113,7 +113,7 @@ void tm_estimate(
     find_pace(recent, stopped_days(recent, all), found);
     if (!found->cost || all.left == 0 || all.left >= ENDLESS) return;
     wide end = end_of_balances(balances, count, now, found);
-    if (end < all.resets_ns && end - now <= DAYS_AHEAD_MAX * ONE_DAY_SECONDS * ONE_SECOND_NS)
+    if (end < all.resets_ns && end - now <= (wide)DAYS_AHEAD_MAX * ONE_DAY_SECONDS * ONE_SECOND_NS)
         found->runs_out_ns = (int64_t)end;
 }
 
