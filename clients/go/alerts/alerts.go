@@ -28,8 +28,9 @@ type Alert struct {
 	ThresholdValue int64
 	ValueAtCross   int64 // the total after the event that reached the threshold
 	TriggeredAt    time.Time
-	Cap            string // the code of the cap that raised the alert; empty for other alerts
-	CapValue       string // the value of that cap's Per property
+	Cap            string    // the code of the cap that raised the alert; empty for other alerts
+	CapValue       string    // the value of that cap's Per property
+	RunsOutAt      time.Time // with the ThresholdCode "pace": when the grants will be used up, as an estimate
 }
 
 // Filter selects alerts. Empty fields select all.

@@ -58,7 +58,8 @@ func (c *Client) alertPage(ctx context.Context, query url.Values, since alerts.O
 			Value                          string
 			TriggeredAt                    time.Time `json:"triggered_at"`
 			Cap                            string
-			CapValue                       string `json:"cap_value"`
+			CapValue                       string    `json:"cap_value"`
+			RunsOutAt                      time.Time `json:"runs_out_at"`
 		}
 		Cursor string
 		More   bool
@@ -79,6 +80,7 @@ func (c *Client) alertPage(ctx context.Context, query url.Values, since alerts.O
 		found = append(found, alerts.Alert{
 			ID: one.ID, Account: one.Account, AccountID: numberOf(one.Account), MetricCode: one.Metric, ThresholdCode: one.Threshold,
 			ThresholdValue: limit, ValueAtCross: value, TriggeredAt: one.TriggeredAt, Cap: one.Cap, CapValue: one.CapValue,
+			RunsOutAt: one.RunsOutAt,
 		})
 	}
 	return found, alerts.Offset(answer.Cursor), answer.More, nil

@@ -371,6 +371,7 @@ export class Client {
   plans = {
     ...this.#definitions("plans"),
     preview: async (plan) => this.#post(`${planPath(plan.code)}/preview`, plan),
+    whatIf: async (plan, { insteadOf, versions, months, limit, ...options } = {}) => this.#write("/v1/what-if", { document: { plan, insteadOf, versions, months, limit } }, options),
     versions: async (code) => (await this.#get(`${planPath(code)}/versions`)).plans,
     subscriberCounts: async () => (await this.#get("/v1/subscriber-counts")).subscribers,
     subscribers: (code) => this.#subscribers(code),

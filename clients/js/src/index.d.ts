@@ -502,6 +502,8 @@ export interface Alert {
   cap?: string;
   /** The value of that cap's `per` property. */
   capValue?: string | null;
+  /** With the threshold "pace": when the grants will be used up, as an estimate. */
+  runsOutAt?: string;
 }
 
 export interface AlertChoice {
@@ -758,9 +760,69 @@ export interface Definitions<T, Stored = T> {
 }
 
 /** An `update` stores a new version, and subscribers keep their version until you `migrate` them. A plan with subscribers can't be deleted. */
+export interface WhatIfOptions extends CallOptions {
+  /** The plan whose accounts are replayed. Default: the code of the tried plan. */
+  insteadOf?: string | undefined;
+  /** Only the subscribers of these versions. */
+  versions?: number[] | undefined;
+  /** Whole billing months before the current one, up to 12. Default: 3. */
+  months?: number | undefined;
+  /** Accounts listed for each feature. Default: 100. */
+  limit?: number | undefined;
+}
+
+/** An account's last months under one plan. `beyondLimit` is the part of `over` that a take refuses. */
+export interface WhatIfOutcome {
+  /** The current month comes last. */
+  months: { period: Period; used: Exact; included: Exact; over: Exact; beyondLimit: Exact }[];
+  over: Exact;
+  beyondLimit: Exact;
+  /** What is left now; null if unlimited. */
+  left: Exact | null;
+  /** The first day with overage, such as "2026-11-20". */
+  overFrom: string | null;
+  /** The first day with usage beyond the limit. */
+  refusedFrom: string | null;
+  /** False if the two days are estimates. */
+  areDaysExact: boolean;
+}
+
+/** What has happened to an account's usage of a feature, and what would have happened. */
+export interface WhatIfAccount {
+  account: string;
+  effect: "worse" | "same" | "better";
+  actual: WhatIfOutcome;
+  whatIf: WhatIfOutcome;
+  /** The usage that new or changed caps would have refused. */
+  caps: { cap: string; amount: Exact; windows: number; refusedFrom: string }[];
+}
+
+/** All accounts' last months of a feature under one plan. */
+export interface WhatIfTotals {
+  accountsOver: number;
+  /** Accounts with usage beyond a limit, or beyond a new cap. */
+  accountsRefused: number;
+  over: Exact;
+  beyondLimit: Exact;
+  accountsOverByMonth: number[];
+}
+
+/** The last months of a plan's accounts, as they were and as they would have been under another plan. */
+export interface WhatIf {
+  plan: string;
+  insteadOf: string;
+  months: number;
+  /** The features whose allowances change. In `rows`, the accounts that are hurt most come first. */
+  features: { feature: string; accounts: number; worse: number; better: number; actual: WhatIfTotals; whatIf: WhatIfTotals; rows: WhatIfAccount[] }[];
+  /** What the replay can't know. */
+  unknown: { kind: "refused" | "cap" | "months" | "events"; feature: string; cap: string | null; accounts: number; message: string }[];
+}
+
 export interface Plans extends Definitions<Plan, PlanVersion> {
   /** Checks a new or changed plan, and returns it with the version that it would get. Stores nothing. */
   preview(plan: Plan): Promise<PlanVersion>;
+  /** Replays the last months of a plan's accounts under a changed or a new plan. Stores nothing. */
+  whatIf(plan: Plan, options?: WhatIfOptions): Promise<WhatIf>;
   /** Returns all versions of a plan, the oldest first. */
   versions(code: string): Promise<PlanVersion[]>;
   /** Returns, by plan and version, the number of accounts that are subscribed or scheduled to be. */

@@ -373,6 +373,21 @@ test("subscribers keep their version until they are migrated", async () => {
   await assert.rejects(admin.plans.get("growing"), { status: 404 });
 });
 
+test("a replay and an estimate say what would happen", async () => {
+  const [metric, daysAgo] = [await newMetric(), (days) => new Date(Date.now() - days * 86_400_000)];
+  const feature = await admin.features.create({ code: "printing", name: "Printing", draws: [{ metric }], alertOnPace: true });
+  assert.deepEqual([feature.name, feature.alertOnPace], ["Printing", true]);
+  const allowing = (amount) => ({ code: "printer", features: { printing: { amount, every: null } } });
+  await admin.plans.create(allowing(1000));
+  await admin.subscribe("steady", "printer", { when: daysAgo(20) });
+  await admin.ingest([...Array(9).keys()].map((day) => ({ account: "steady", metric, value: 100, time: daysAgo(day) })));
+  const { totalUsed, estimate } = await admin.entitlement("steady", "printing");
+  assert.deepEqual([totalUsed, estimate.perDay], ["900", "100"]);
+  const [{ worse, rows: [row] }] = (await admin.plans.whatIf(allowing(500), { months: 2 })).features;
+  assert.deepEqual([worse, row.account, row.actual.left, row.whatIf.beyondLimit], [1, "steady", "100", "400"]);
+  await assert.rejects(admin.plans.whatIf(allowing(500), { weeks: 2 }), { code: "invalid_argument" });
+});
+
 test("a mistake in a subscription is refused, and changes nothing", async () => {
   await admin.plans.create({ code: "kept" });
   const kept = await admin.subscribe("careful", "kept");

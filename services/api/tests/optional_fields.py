@@ -12,7 +12,7 @@ VALUES = {
     **dict.fromkeys(["time", "from", "starts_at", "since", "start", "eventFrom", "when", "anchor"], PAST),
     **dict.fromkeys(["to", "expires_at", "ends_at", "trial_ends_at"], FUTURE),
     **dict.fromkeys(["replace", "repeats", "move_credits", "from_start", "ends_with_period"], True),
-    **dict.fromkeys(["sets_caps", "by_customer", "temporary", "in_units"], True),
+    **dict.fromkeys(["sets_caps", "by_customer", "temporary", "in_units", "alert_on_pace"], True),
     **{name: {"k": "v"} for name in ("properties", "where", "metadata")},
     **dict.fromkeys(["value", "amount", "max_overage", "decimals", "billing_cycle_day"], 2),
     **dict.fromkeys(["quantity", "trial_days", "valid_days", "from_version"], 2),

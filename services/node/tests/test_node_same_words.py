@@ -1,15 +1,19 @@
 """The command's text has the words and numbers of the bill and the screens. Its JSON keeps its meaning."""
 
+import asyncio
 import datetime as dt
 import json
 
 import pytest
+from click.testing import CliRunner
 
-from tallymark import AggType, Allowance, Client, Draw, Estimate, Feature, MetricSchema
+from tallymark import AggType, Allowance, Client, Draw, Feature, MetricSchema
 from tallymark_node import output
-from tallymark_node.cli.entitlements import _estimate_facts
+from tallymark_node.main import cli
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.periods.zones import transitions
+
+from .test_node_estimates import march, site, use
 
 
 @pytest.mark.parametrize(
@@ -52,17 +56,32 @@ def test_used_includes_overage_as_on_the_bill(server, tally):
     assert [found[name] for name in ("used", "overage", "total_used", "amount")] == [100, 30, 130, 100]
 
 
-@pytest.mark.parametrize(("per_day", "pace"), [(1_234.6, "1,235"), (3 / 7, "0.43")])
-def test_estimates_are_marked(per_day, pace):
-    estimate = Estimate(
-        per_day=per_day,
-        runs_out_at=dt.datetime(2026, 11, 20, 23, 30, tzinfo=dt.UTC),
-        month_total=37_000,
-        month_ends_at=dt.datetime(2026, 11, 30, 23, tzinfo=dt.UTC),
-        days=7,
-    )
-    assert _estimate_facts(estimate, None, transitions("Europe/Berlin")) == [
-        ("pace", f"{pace} a day in the last 7 days"),
-        ("runs out", "about 2026-11-21 (estimate)"),
-        ("used by 2026-11-30", "about 37,000 (estimate)"),
-    ]
+@pytest.mark.ci
+async def test_the_command_marks_estimates(tmp_path):
+    """Acme uses 100 a day of 2,050 a month, and Globex uses 3 a week. It is 11 March."""
+    nodes = []
+    async with site(tmp_path, nodes) as client:
+        await client.features.update(Feature("api", [Draw("calls")], alert_on_pace=True))
+        await client.advance_clock(to=march(1))
+        for account in ("acme", "globex"):
+            await client.grant(account, "api", 2_050, every="month")
+        await client.advance_clock(to=march(11))
+        await use(client, "acme", 1, [100] * 10)
+        await use(client, "globex", 1, [1, 0, 0, 1, 0, 0, 1, 0, 0, 1])
+        await client.advance_clock(minutes=2)
+
+        async def command(*arguments):
+            result = await asyncio.to_thread(
+                CliRunner().invoke, cli, arguments, env={"TALLYMARK_SERVER": nodes[0].address}
+            )
+            return " ".join(result.stdout.split())
+
+        shown = await command("entitlement", "acme", "api")
+        assert "pace 100 a day in the last 7 days runs out about 2027-03-21 (estimate)" in shown
+        assert "used by 2027-03-31 about 2,050 (estimate)" in shown
+        assert "pace 0.43 a day" in await command("entitlement", "globex", "api")
+        assert "about 2027-03-21" in await command("entitlement", "acme")
+        assert "pace: runs out about 2027-03-21 (estimate), 1,050 left" in await command("alerts", "acme")
+        estimate = json.loads(await command("entitlement", "acme", "api", "--json"))["estimate"]
+        (alert,) = json.loads(await command("alerts", "acme", "--json"))
+        assert (estimate["runs_out_at"][:10], alert["runs_out_at"][:10]) == ("2027-03-21",) * 2

@@ -327,10 +327,15 @@ class _Offsets:
 def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[str, ...]:
     """Return an alert as the cells of `ALERT_COLUMNS`, with its period in the metric's zone if `zones` has that."""
     from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
 
     measure = measure_of(units.of(alert.metric_code), units.name_of(alert.metric_code))
     value = amount_text(alert.threshold_value, measure)
-    if alert.last_multiple > 1 or alert.first_multiple != alert.last_multiple:
+    zone = zones.get(alert.metric_code)
+    if alert.runs_out_at is not None:
+        runs_out = output.day(to_ns(alert.runs_out_at), zone)
+        threshold = f"{alert.threshold_code}: runs out about {runs_out} (estimate)"
+    elif alert.last_multiple > 1 or alert.first_multiple != alert.last_multiple:
         reached = amount_text(alert.threshold_value * alert.last_multiple, measure)
         threshold = f"{alert.threshold_code} ({reached}, every {value})"
     else:
@@ -341,7 +346,6 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
         )
     if alert.left is not None:
         threshold += f", {amount_text(alert.left, measure)} left"
-    zone = zones.get(alert.metric_code)
     return (
         alert.account,
         alert.metric_code,
@@ -355,6 +359,7 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
 def _of_feature(alert: Alert, units: Units) -> dict[str, Any]:
     """Return what a feature's alert says besides; nothing for another alert."""
     from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
 
     if alert.feature is None:
         return {}
@@ -363,7 +368,8 @@ def _of_feature(alert: Alert, units: Units) -> dict[str, Any]:
         name: amount and output.plain(amount, units.of(alert.metric_code)) for name, amount in amounts.items()
     }
     of_cap = {} if alert.cap is None else {"cap": alert.cap, "cap_value": alert.cap_value}
-    return {"feature": alert.feature, **output.exact(**shown), **of_cap}
+    of_pace = {} if alert.runs_out_at is None else {"runs_out_at": output.iso(to_ns(alert.runs_out_at))}
+    return {"feature": alert.feature, **output.exact(**shown), **of_cap, **of_pace}
 
 
 def alert_json(alert: Alert, units: Units) -> dict[str, Any]:
