@@ -73,9 +73,9 @@ class CustomerLists:
             now_ns = self._now_ns(partition, epoch)
             rows = estimates.of(partition, place).rows(accounts, now_ns, with_pace=selection.needs_pace)
             accounts, unknown = accounts[len(rows) :], selection.unknown(rows, now_ns)
-            for first in range(0, len(unknown), _COMPLETED_A_TURN):
+            while unknown := selection.still_unknown(rows, unknown):
                 await self._give_way()
-                some = unknown[first : first + _COMPLETED_A_TURN]
+                some, unknown = unknown[:_COMPLETED_A_TURN], unknown[_COMPLETED_A_TURN:]
                 await self._store.bookkeeper.wait_exact(partition, [(one.account, place) for one in some])
                 now_ns = self._now_ns(partition, epoch)
                 estimator = estimates.of(partition, place) if selection.needs_pace else None

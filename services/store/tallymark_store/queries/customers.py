@@ -106,16 +106,17 @@ class CustomerSelection:
         is_idle = (
             (known == _KNOWN_USAGE) & ~(is_special | is_active) & (rows[:, AccountRow.HAS_OWN_GRANTS] == 0)
         )
-        found = []
-        for at, account in zip(
-            np.flatnonzero(lacks).tolist(), accounts_of(rows)[lacks].tolist(), strict=True
-        ):
-            terms = self._plain_terms(account, now_ns) if is_idle[at] else None
-            if terms in self._idle_figures:
-                rows[at, _FIGURES] = self._idle_figures[terms]
-            else:
-                found.append(Unknown(at, account, terms))
-        return found
+        found = zip(np.flatnonzero(lacks).tolist(), accounts_of(rows)[lacks].tolist(), strict=True)
+        return [
+            Unknown(at, one, self._plain_terms(one, now_ns) if is_idle[at] else None) for at, one in found
+        ]
+
+    def still_unknown(self, rows: Ints, unknown: list[Unknown]) -> list[Unknown]:
+        """Complete the rows whose figures an account on the same terms has told, and return the others."""
+        for one in unknown:
+            if one.terms in self._idle_figures:
+                rows[one.at, _FIGURES] = self._idle_figures[one.terms]
+        return [one for one in unknown if one.terms not in self._idle_figures]
 
     def _plain_terms(self, account: int, now_ns: int) -> Terms | None:
         """Return an account's plans, if every account with these has the same amount while it uses nothing."""
