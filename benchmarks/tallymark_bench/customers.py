@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import datetime as dt
 import statistics
 import time
 from collections.abc import AsyncIterator
@@ -16,6 +17,7 @@ from tallymark_bench.billing import duration_figure, store_all, taking_meanwhile
 from tallymark_bench.figures import Figure, Options
 from tallymark_bench.server_readings import processor_seconds
 
+_START: Final = dt.datetime(2030, 3, 1, tzinfo=dt.UTC)
 _DAYS: Final = 10
 _AT_ONCE: Final = 200
 _SAMPLES: Final = 3_000
@@ -33,7 +35,7 @@ _LISTS: Final[dict[str, dict[str, Any]]] = {
 async def customers(options: Options) -> AsyncIterator[Figure]:
     """Measure a tenth of the accounts, with ten days of usage. Half of them subscribe, and a fifth have no usage."""
     count = options.accounts // 10
-    with measured_server.fresh(test_clock="2030-03-01") as server:
+    with measured_server.fresh(test_clock=_START.date().isoformat()) as server:
         async with AsyncClient([server.address], timeout=300) as client:
             active = await _fill(client, count)
             yield await _entitlements(client, active, server.process.pid)
@@ -72,9 +74,12 @@ async def _fill(client: AsyncClient, count: int) -> list[str]:
         await asyncio.gather(*(client.subscribe(one, "pro") for one in some))
     active = names[count // 5 :]
     paces = (np.random.default_rng(0).lognormal(3.5, 1.3, len(active)).astype(int) + 1).tolist()
-    for _ in range(_DAYS):
-        await store_all(client, [Event(one, "tokens", pace) for one, pace in zip(active, paces, strict=True)])
-        await client.advance_clock(days=1)
+    await client.advance_clock(days=_DAYS)
+    for day in range(_DAYS):
+        noon = _START + dt.timedelta(days=day, hours=12)
+        await store_all(
+            client, [Event(one, "tokens", pace, noon) for one, pace in zip(active, paces, strict=True)]
+        )
     return active
 
 
