@@ -71,6 +71,7 @@ async def test_the_screens_say_why_acme_was_refused_yesterday(world):
     assert "1 The cap Daily limit refused it." in yesterday
 
 
+@pytest.mark.long
 async def test_an_account_shows_switches_seats_overage_and_estimates(world):
     """At 60 a day, the 400 that are left after ten days last into the 17th. At 250 a day, January has 7,750."""
     client, page, base = world

@@ -251,6 +251,7 @@ async def test_a_load_is_applied_and_an_event_voided(node):
         await page.go(f"{address}/metrics/tokens?period=2026-11")
         assert "100,000" in await page.text_with("doesn't count yet")
         await page.click("Apply")
+        await page.text_with("Yes, apply")
         await page.click("Yes, apply")
         await page.text_with("november\tcounts")
         assert (
@@ -263,6 +264,7 @@ async def test_a_load_is_applied_and_an_event_voided(node):
         await page.go(f"{address}/accounts/acme/tokens?period=2026-11")
         assert "load november\t100,000\t1" in await page.text_with("in all")
         await page.click("Correct")
+        await page.text_with("Void the event")
         await page.fill("reason", "wrong host")
         await page.click("Void the event")
         await page.text_with("voided events, subtracted")
@@ -270,6 +272,7 @@ async def test_a_load_is_applied_and_an_event_voided(node):
         await page.go(f"{address}/events?account=acme&metric=tokens&period=2026-11")
         await page.text_with("voided")
         await page.click("Correct")
+        await page.text_with("Void the event")
         await page.fill("value", "2.5")
         await page.click("Change the value")
         await page.text_with("changed to 2.5")

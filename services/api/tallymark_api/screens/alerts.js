@@ -7,7 +7,7 @@ import { day, inUnit, number, time } from "./format.js";
 import { capWith, capsOf } from "./holdings.js";
 import { metricLink, named } from "./names.js";
 import { live } from "./parts.js";
-import { days } from "./spans.js";
+import { endOf } from "./spans.js";
 
 const [DAYS, READ_MAX] = [30, 10_000];
 
@@ -24,7 +24,7 @@ function eventOf(alert, { zone, unit, cap }) {
 function cells(alert, about) {
   const { account, feature, metric, period } = alert;
   const subject = feature ? link(["accounts", account], named("feature", feature)) : metricLink(metric, {}, ["accounts", account, metric]);
-  return [subject, eventOf(alert, about), feature ? amountCell(alert.used, about.unit) : alert.value, period.end ? days(period, about.zone) : "its lifetime"];
+  return [subject, eventOf(alert, about), feature ? amountCell(alert.used, about.unit) : alert.value, period.end ? moment(period.end, endOf(period, about.zone)) : "never"];
 }
 
 /** Returns the `zone` of an alert's days, its `unit`, and the name of its `cap`. A feature's alert is about the account's billing month, if it has one. `known` keeps answers. */
@@ -58,7 +58,7 @@ export async function latestAlerts({ account, limit = 200 } = {}) {
     const about = await aboutOf(alert, known);
     return [moment(alert.triggered_at, time(alert.triggered_at, about.zone)), ...(account ? [] : [link(["accounts", alert.account], alert.account)]), ...cells(alert, about)];
   }));
-  return [table([["time", false], ...(account ? [] : [["account", false]]), ["about", false], ["what happened", false], ["total then", "mixed"], ["period", false, false, true]],
+  return [table([["time", false], ...(account ? [] : [["account", false]]), ["about", false], ["what happened", false], ["total then", "mixed"], ["period ends", false, false, true]],
     rows, account ? `No alerts in the last ${DAYS} days.` : "No alerts yet.", "alerts")];
 }
 

@@ -21,7 +21,7 @@ function estimateOf({ estimate, unit }, zone) {
   return h("div", { class: "estimate" },
     h("p", {}, badge("estimate", "plain"), " ", runsOut && h("strong", { class: "warn" }, `Runs out around ${dayInWords(midnight(day(runsOut, zone), zone), zone)}. `),
       `About ${about(total, unit)} used by the month's end, on ${endInWords(end, zone)}.`),
-    h("p", { class: "soft" }, `At about ${about(pace, unit)} a day, the average of the last ${many(days, "day")}.`));
+    h("p", { class: "soft" }, Number(pace) ? `At about ${about(pace, unit)} a day, the average of the last ${many(days, "day")}.` : `Nothing was used on the last ${many(days, "day")}.`));
 }
 
 function balance(found, zone) {

@@ -32,10 +32,14 @@ export function loads(metric) {
       ...load.versions.map(({ code, created_at, is_complete }) => ({ load, code, state: is_complete ? "staged" : "incomplete", since: created_at })),
     ]);
     const sums = await each(versions, ({ code }) => allUsage(code));
-    const apply = async (load, version) => {
-      const found = await repeatsOf(metric.code, load.name, version);
-      if (!found.length || window.confirm(`${found.join(" ")} Apply it anyway?`)) await change(load, "/apply", "POST", { version });
-    };
+    const apply = (load, version) => opening("Apply", async () => {
+      const repeats = await repeatsOf(metric.code, load.name, version);
+      const yes = primary(act("Yes, apply", async () => {
+        await change(load, "/apply", "POST", { version });
+        yes.closest("dialog")?.close();
+      }, "Apply"));
+      return [h("p", {}, "The events of this load will count."), ...repeats.map((text) => h("p", { class: "question" }, text)), yes];
+    }, `Apply the load ${load.name}`, `load ${version}`);
     const change = async (load, action, method = "POST", document = undefined) => {
       await ask(loadPath(metric.code, load.name) + action, {}, { method, document });
       section.querySelector("button:focus")?.blur();
@@ -47,7 +51,7 @@ export function loads(metric) {
         load.name + (load.applied_code && code !== load.applied_code ? ", new version" : ""),
         STATES[state] + (sums[place] ? "" : ", past retention"),
         h("span", { class: "row" },
-          (state === "staged" || state === "reverted") && sure("Apply", () => apply(load, code)),
+          (state === "staged" || state === "reverted") && apply(load, code),
           state === "applied" && sure("Revert", () => change(load, "/revert")),
           state !== "applied" && isLast && sure("Discard", () => change(load, "", "DELETE"))),
         sums[place]?.total, sums[place]?.count, sums[place]?.accounts,

@@ -147,7 +147,7 @@ export async function featureSection() {
     const rows = features.map((one) => {
       const [plan, unit] = [defaultPlanWith(plans, one.code), one.unit?.name];
       return [h("span", {}, one.name || one.code, codeOf(one), h("small", {}, one.description)), one.draws.length ? h("div", {}, one.draws.map((draw) => rateLines(draw, one.unit))) : "none: a switch, or seats",
-        alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], named("plan", plan.code))) : one.default ? termsOf(one.default, unit) : "nothing",
+        alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], named("plan", plan.code), {}, { class: "in-text" })) : one.default ? termsOf(one.default, unit) : "nothing",
         one.caps ? h("div", {}, capLines(one, unit).map((line) => h("div", {}, line))) : "–",
         mayChange && opening("Change", () => featureForm(metrics, one), `Change the feature ${one.name || one.code}`, `feature ${one.code}`)];
     });

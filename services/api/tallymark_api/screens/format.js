@@ -113,11 +113,14 @@ export function dayInWords(instant, zone) {
   return clock === "00:00" ? date : `${date} at ${clock}`;
 }
 
+/** Returns whether a day begins at an instant in a zone. */
+export const isMidnight = (instant, zone) => time(instant, zone).endsWith("00:00:00");
+
 /** Returns the last day of a period that ends at an instant, such as 2026-11-30. */
 export const lastDay = (end, zone) => day(Date.parse(end) - 1, zone);
 
 /** Returns the end of a period as `dayInWords` does. A period that ends at midnight ends on its last day. */
-export const endInWords = (end, zone) => dayInWords(time(end, zone).endsWith("00:00:00") ? midnight(lastDay(end, zone), zone) : end, zone);
+export const endInWords = (end, zone) => dayInWords(isMidnight(end, zone) ? midnight(lastDay(end, zone), zone) : end, zone);
 
 /** Returns the instant at which a day ends in a zone. */
 export const endOfDay = (date, zone) => midnight(day(Date.parse(date) + 86_400_000, "UTC"), zone);

@@ -2,7 +2,7 @@
 
 import { nowMs } from "./clock.js";
 import { address, h, link } from "./elements.js";
-import { dateIn, day, time } from "./format.js";
+import { dateIn, day, isMidnight, lastDay, time } from "./format.js";
 
 const DAY_MS = 86_400_000;
 const [HOURLY_DAYS, DAILY_DAYS] = [2, 92]; // the longest ranges whose chart has a bar for each hour, and for each day
@@ -53,11 +53,11 @@ export function chosen(settings, zone) {
 
 const dates = (from, to) => `${from} to ${daysLater(to, -1)}`;
 
-/** Returns the first and the last day of a period by the clocks of a zone, with the times if the period ends within a day. */
-export function days({ start, end }, zone) {
-  if (time(end, zone).endsWith("00:00:00")) return `${day(start, zone)} to ${day(Date.parse(end) - 1, zone)}`;
-  return `${time(start, zone).slice(0, -3)} to ${time(end, zone).slice(0, -3)}`;
-}
+/** Returns the last day of a period by the clocks of a zone, with the time if the period ends within a day. */
+export const endOf = ({ end }, zone) => (isMidnight(end, zone) ? lastDay(end, zone) : time(end, zone).slice(0, -3));
+
+/** Returns the first and the last day of a period, as `endOf` does. */
+export const days = ({ start, end }, zone) => `${isMidnight(end, zone) ? day(start, zone) : time(start, zone).slice(0, -3)} to ${endOf({ end }, zone)}`;
 
 /** Returns a date a month earlier; a shorter month ends sooner. */
 function monthEarlier(date) {
