@@ -37,6 +37,7 @@ VALUES = {
     "after_trial": "continue",
     "first_month": "new",
     "group": "a",
+    "instead_of": "pro",
     "kind": "add_on",
     "plan": "pro",
     "preview": True,
@@ -61,8 +62,10 @@ VALUES = {
     "used": {"secrets": 1},
     "valueProperty": "$.v",
     "version": "",
+    "versions": [1],
     "with_load": "shared",
 }
+OWN_VALUES = {"POST /v1/what-if": {"limit": 2}}  # by route, where a name has another meaning
 
 
 def optional_fields(route: str) -> dict:
@@ -71,4 +74,4 @@ def optional_fields(route: str) -> dict:
     if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
         return {}
     names = [field.encode_name for field in msgspec.structs.fields(kind) if not field.required]
-    return {name: VALUES[name] for name in names}
+    return {name: OWN_VALUES.get(route, {}).get(name, VALUES[name]) for name in names}
