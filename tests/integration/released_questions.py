@@ -38,6 +38,8 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
     if hasattr(AsyncClient, "refusals"):
         yield "months", 9, "jobs", 0, 0
         yield "alerts", 9, "", 0, 0
+    if hasattr(AsyncClient, "customers"):
+        yield "refusals", 13, "exports", 0, 0
     if hasattr(tallymark, "Correction"):
         for code in ("peak", "seconds", "invoiced"):
             yield "corrections", 0, code, 0, 0
@@ -85,6 +87,10 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
         left = await client.entitlement(account, code)
         grants = await client.grants(account, code)
         return [left.left, left.used, left.overage, [[str(g.id), g.amount, g.left, g.used] for g in grants]]
+    if kind == "refusals":
+        refusals, feature = await client.refusals(account, code), await client.features.get(code)
+        last = [[one.amount, one.cap, one.cap_left] for one in refusals.last]
+        return [refusals.count, last, feature.name, feature.caps[0].name, feature.alert_on_pace]
     if kind == "months":
         months = client.list_feature_usage(code, Period(0, 2**63 - 1))
         return [

@@ -157,6 +157,21 @@ async def subscribe(client: AsyncClient) -> None:
         await client.change_subscription(12, "pro", quantity=3, when=FIRST + 40 * day)
 
 
+async def refuse(client: AsyncClient) -> None:
+    """Have a take refused, of a feature with names and an alert on the pace."""
+    from tallymark import Allowance, Cap, Draw, Feature
+
+    if all(one.code != "exports" for one in await client.features.list()):
+        await client.metrics.create(MetricSchema(code="exports", agg_type=AggType.SUM, name="Rows"))
+        cap = Cap("daily", 5, "day", name="Daily limit")
+        await client.features.create(
+            Feature(
+                "exports", [Draw("exports")], Allowance(9), caps=[cap], name="Exports", alert_on_pace=True
+            )
+        )
+    assert not await client.take(13, "exports", 6)
+
+
 async def put_right(client: AsyncClient, name: str, account: int) -> None:
     """Void a day of everybody's peaks, amend an account's seconds, and adjust a sealed total."""
     day = (FIRST + dt.timedelta(days=account), FIRST + dt.timedelta(days=account + 3))
@@ -268,6 +283,8 @@ async def main(name: str) -> None:
                     await put_right(client, "second", 7)
                 if how is signal.SIGKILL and hasattr(client, "refusals"):
                     await client.take(9, "jobs", 7)
+                if hasattr(client, "customers"):
+                    await refuse(client)
                 if hasattr(client, "close_bills"):
                     await client.close_bills("2026-10" if how is signal.SIGTERM else "2026-11")
                 if how is signal.SIGKILL:
