@@ -30,6 +30,7 @@ def keys() -> None:
 @click.option(
     "--allow",
     required=True,
+    multiple=True,
     metavar="RIGHTS",
     help="Comma-separated rights: ingest, read, manage (metrics, webhooks), credit, admin (keys, cluster).",
 )
@@ -44,7 +45,7 @@ def keys() -> None:
 async def create(
     options: Options,
     name: str,
-    allow: str,
+    allow: tuple[str, ...],
     accounts: tuple[int | str, ...],
     codes: tuple[str, ...],
     expires: str | None,
@@ -55,7 +56,7 @@ async def create(
     """
     from tallymark_node import output
 
-    rights = [right.strip() for right in allow.split(",") if right.strip()]
+    rights = [right.strip() for right in ",".join(allow).split(",") if right.strip()]
     expires_in = None if expires is None else parse.duration_seconds(expires)
     async with connected(options) as client:
         made = await client.keys.create(
