@@ -32,13 +32,17 @@ export const planChanges = (before, after, unitOf) => [...allowanceChanges(befor
 
 /** Returns the form that replays a plan's accounts under other allowances, and changes nothing. */
 export function whatIfForm(features, plan) {
-  const [allowances, result] = [allowancesEditor(features, plan.features, "nothing"), h("div", { role: "status" })];
+  const metered = features.filter(({ draws }) => draws.length);
+  if (!metered.length) throw new Error("No feature is metered, so there is no usage to replay.");
+  const included = Object.entries(plan.features).filter(([code]) => metered.some((one) => one.code === code));
+  const [allowances, result] = [allowancesEditor(metered, Object.fromEntries(included), "nothing"), h("div", { role: "status" })];
   const made = form([], "Replay", async (values) => {
     result.replaceChildren(whatIf({ plan: { ...plan, features: allowances.read(values) }, months: Number(values.months) }));
     await result.firstChild.filled;
     result.scrollIntoView({ block: "start" });
   }, h("p", { class: "soft" }, "Edit the allowances to see who would have been over or refused. Nothing is changed."), allowances.fields,
   input("months", "Months", { options: MONTHS, value: "3" }));
+  made.classList.add("tries");
   made.addEventListener("input", () => result.replaceChildren());
   return [made, result];
 }

@@ -2,7 +2,7 @@
 
 import { allUnits, ask } from "./api.js";
 import { amountCell, badge, empty, h, link, table } from "./elements.js";
-import { dateIn, difference, inUnit, many, number } from "./format.js";
+import { dateIn, inUnit, many, number } from "./format.js";
 import { titleOf } from "./names.js";
 
 const LISTED = 200; // accounts of each feature
@@ -26,15 +26,26 @@ function picture({ actual, what_if: whatIf }) {
   const months = after.map((count, at) => [monthName(after.length - 1 - at), before[at], count]);
   const label = months.map(([name, had, count]) => `${name}: ${had} actually, ${count} under this plan`).join("; ");
   return h("figure", {},
-    h("figcaption", {}, h("strong", {}, "Accounts over their allowance"), h("span", { class: "actual" }, "what happened"), h("span", { class: "tried" }, "under this plan")),
+    h("figcaption", {}, h("strong", {}, "Accounts over, by month"), h("span", { class: "actual" }, "what happened"), h("span", { class: "tried" }, "under this plan")),
     h("div", { class: "months", role: "img", tabindex: months.length > 4 && "0", "aria-label": label },
       months.map(([name, had, count]) => h("div", {}, h("div", { class: "twins" }, bar("actual", had, top), bar("tried", count, top)), h("small", {}, name)))));
 }
 
+/** Returns whether a summary has usage that a limit would have refused, and whether it has overage that a soft limit allows. */
+const kindsOf = (...totals) => ({ hasRefused: totals.some((one) => Number(one.beyond_limit) > 0), hasAllowed: totals.some((one) => one.over !== one.beyond_limit) });
+
 function comparison({ actual, what_if: whatIf }, unit) {
-  const figures = [["Accounts over", "accounts_over", number], ["Accounts beyond a limit", "accounts_refused", number], ["Overage", "over", (amount) => inUnit(amount, unit)]];
+  const [{ hasRefused, hasAllowed }, amount] = [kindsOf(actual, whatIf), (text) => inUnit(text, unit)];
+  const figures = [["Accounts over their allowance", "accounts_over", number], hasAllowed && ["Overage", "over", amount],
+    hasRefused && [hasAllowed ? "Of it beyond the limit" : "Usage beyond the hard limit", "beyond_limit", amount]].filter(Boolean);
   return h("div", { class: "pairs" }, figures.map(([name, field, textOf]) => h("dl", {}, h("dt", {}, name),
     h("dd", {}, h("strong", {}, textOf(whatIf[field])), h("small", {}, `actually ${textOf(actual[field])}`)))));
+}
+
+/** Returns in how many months an account would have been over, and when last. */
+function monthsOver({ months }) {
+  const ago = months.map((one, at) => Number(one.over) > 0 && months.length - 1 - at).filter((one) => one !== false);
+  return ago.length ? h("data", { value: ago.length }, `${ago.length} of ${months.length}`, h("small", {}, `last: ${monthName(ago.at(-1))}`)) : 0;
 }
 
 /** Returns why an account is worse off, where the columns don't say it. */
@@ -45,24 +56,29 @@ function remarks({ actual, what_if: whatIf, caps }, feature, unit) {
   ].filter(Boolean).map((text) => h("small", {}, text));
 }
 
-function accounts({ feature, rows, accounts: count, worse, better }, unit, plan) {
-  const changed = rows.filter((one) => one.effect !== "same");
-  const cells = changed.map((one) => [
-    link(["accounts", one.account], one.account), h("div", {}, badge(...EFFECTS[one.effect]), " ", remarks(one, feature, unit)),
-    amountCell(one.actual.over, unit), amountCell(one.what_if.over, unit), dayOf(one.what_if.over_from, one.what_if.are_days_exact),
-    amountCell(one.what_if.beyond_limit, unit), dayOf(one.what_if.refused_from, one.what_if.are_days_exact),
-  ]);
-  const columns = [["account", false], ["effect", false], ["actual overage", true], ["would be over by", true], ["over from", false], ["of it refused", true], ["refused from", false]];
-  return [table(columns, cells, `Nothing would have changed for ${count === 1 ? "this account" : "these accounts"}.`, `what if ${plan} ${feature}`),
+function accounts({ feature, rows, accounts: count, worse, better, actual, what_if: whatIf }, unit, plan) {
+  const [changed, { hasRefused, hasAllowed }] = [rows.filter((one) => one.effect !== "same"), kindsOf(whatIf)];
+  const hasEffects = better > 0 || changed.some((one) => remarks(one, feature, unit).length);
+  const columns = [
+    ["account", false, (one) => link(["accounts", one.account], one.account)],
+    hasEffects && ["effect", false, (one) => h("div", {}, badge(...EFFECTS[one.effect]), " ", remarks(one, feature, unit))],
+    Number(actual.over) > 0 && ["actual overage", true, (one) => amountCell(one.actual.over, unit)],
+    hasAllowed && ["would be over by", true, (one) => amountCell(one.what_if.over, unit)],
+    hasAllowed && ["over from", false, (one) => dayOf(one.what_if.over_from, one.what_if.are_days_exact)],
+    hasRefused && ["would be refused", true, (one) => amountCell(one.what_if.beyond_limit, unit)],
+    hasRefused && ["refused from", false, (one) => dayOf(one.what_if.refused_from, one.what_if.are_days_exact)],
+    hasRefused !== hasAllowed && ["months over", true, (one) => monthsOver(one.what_if)],
+  ].filter(Boolean);
+  const nothing = `Nothing would have changed for ${count === 1 ? "this account" : "these accounts"}.`;
+  return [table(columns.map((one) => one.slice(0, 2)), changed.map((one) => columns.map(([, , cellOf]) => cellOf(one))), nothing, `what if ${plan} ${feature}`),
     worse + better > changed.length && h("p", { class: "soft" }, `The first ${number(changed.length)} of ${number(worse + better)} are listed.`)];
 }
 
 function featurePart(found, summary, unit) {
-  const { feature, accounts: count, worse, better, actual, what_if: whatIf } = summary;
-  const more = difference(whatIf.over, actual.over);
+  const { feature, accounts: count, worse, better, what_if: whatIf } = summary;
   const verdict = `${worse ? number(worse) : "None"} of ${many(count, "account")} would have been worse off${better ? `, and ${number(better)} better off` : ""}`;
   return [h("h3", {}, `${titleOf("feature", feature)}: ${verdict}`),
-    Number(more) !== 0 && h("p", { class: "soft" }, `That is ${inUnit(more.replace(/^[-+]/, ""), unit)} ${Number(more) > 0 ? "more" : "less"} overage in this month${found.months ? ` and the last ${found.months}` : ""}.`),
+    h("p", { class: "soft" }, `In this month${found.months ? ` and the last ${found.months}` : ""}.${kindsOf(whatIf).hasRefused ? " Calls beyond the limit would have been refused." : ""}`),
     comparison(summary, unit), picture(summary), accounts(summary, unit, found.plan)];
 }
 
