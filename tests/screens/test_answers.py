@@ -17,7 +17,7 @@ pytestmark = pytest.mark.ci
 
 CALLS = MetricSchema(code="calls", agg_type=AggType.SUM, name="API calls")
 API = Feature("api", [Draw("calls")], name="Requests", alert_on_pace=True)
-DAILY = Cap("daily", 300, "day", name="Daily limit")
+DAILY = Cap("daily", 300, "day", per="member", if_missing="share", name="Daily limit")
 JANUARY = dt.datetime(2040, 1, 1, tzinfo=dt.UTC)
 ROWS = (
     "[...document.querySelectorAll('.sideways tbody tr')].map((row) => row.innerText.split(/\\s+/).join(' '))"
@@ -52,23 +52,21 @@ async def test_the_screens_say_why_acme_was_refused_yesterday(world):
     """A cap refused it yesterday. Today the allowance refuses more calls than are listed one by one."""
     client, page, base = world
     await client.caps.set("acme", "api", DAILY)
-    assert await client.take("acme", "calls", 280)
-    assert not await client.take("acme", "calls", 50)
+    assert await client.take("acme", "calls", 280, properties={"member": "bob"})
+    assert not await client.take("acme", "calls", 50, properties={"member": "bob"})
     await client.advance_clock(days=1)
     await page.go(base)
     await page.fill("account", "Acme", within="header")
     await page.run("document.querySelector('header form').requestSubmit()")
     text = flat(await page.text_with("Yesterday"))
-    assert (
-        "1 The cap Daily limit had only 20 left, and the call needed 50. Terms today: 300 each day." in text
-    )
+    assert "1 The cap Daily limit, for bob, had only 20 left, and the call needed 50." in text
     await client.caps.set("acme", "api", msgspec.structs.replace(DAILY, amount=None))
     for _ in range(11):
         assert not await client.take("acme", "calls", 800)
     await page.call("Page.reload")
     today, _, yesterday = flat(await page.text_with("12 calls refused")).partition("Yesterday")
     assert "11 The last one: The allowance had only 720 left, and the call needed 800." in today
-    assert "1 The cap Daily limit refused it." in yesterday
+    assert "1 The cap Daily limit refused it, for bob." in yesterday
 
 
 @pytest.mark.long

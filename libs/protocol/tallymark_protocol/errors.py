@@ -399,7 +399,7 @@ _SENTENCES: dict[int, str] = {
     Reason.GRANTED_BEFORE: "the account has this very grant already",
     Reason.GRANT_CONFLICT: "the account has a grant with this id on other terms",
     Reason.UNKNOWN_GRANT: "the account has no grant with this id",
-    Reason.LIMIT_REACHED: "the account has too little left for this usage",
+    Reason.LIMIT_REACHED: "the account, or one of its caps, has too little left for this usage",
     Reason.NO_FEATURE: "its metric draws on no feature, so there is no limit to check",
     Reason.REFUSED_TOGETHER: "another event in the same all-or-nothing call was refused",
     Reason.LEDGER_METRIC: "its metric holds a feature's overage or alerts, and only the server writes to it",

@@ -26,6 +26,7 @@ PRICED_VALUE_BYTES_MAX = 256  # of a value that has a rate
 FEATURE_MARKS_MAX = 8  # of each kind, at which a feature raises alerts
 FEATURE_PERCENT_MAX = 100_000  # of a mark
 REFUSALS_MAX = 10  # of an account and a feature, that a partition remembers
+REFUSAL_VALUE_CHARACTERS_MAX = 64  # that are kept of the member or other value whose cap has refused
 REFUSAL_DAYS_MAX = 32  # counts of an account's refusals of a feature, each for one UTC day and cap
 REFUSED_ACCOUNTS_MAX = 4_096  # of a partition, whose refusals it remembers; each feature counts
 FEATURES_MAX = 1_000  # of a cluster

@@ -68,6 +68,9 @@ def test_usage_refusals_and_alerts_name_the_cap(tally, client):
     assert "the cap 'member' has too little left in its window; 0 left of the cap; retry at 20" in refused
     refused = json.loads(tally(*take, "member=ann", "1", "--json", status=1).stdout)
     assert (refused["cap"], refused["retry_after"] > 17_000) == ("member", True)
+    refusals = client.refusals("acme", "api")
+    assert (refusals.last[0].cap_value, refusals.days[0].cap_value) == ("ann", "ann")
+    assert "by the cap member for ann" in " ".join(tally("entitlement", "acme", "api").stdout.split())
     assert "retry" not in tally(*take, "model=large", "1", status=1).stdout
 
     rows = [line.split()[:7] for line in tally("caps", "list", "acme").stdout.splitlines()]

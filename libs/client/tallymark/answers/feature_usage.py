@@ -45,6 +45,7 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True):
     over: int  # the account's overage at that time; a soft limit refuses at its overage cap
     cap: str | None = None  # the code of the cap that refused the request
     cap_left: int | None = None  # what was left of that cap, if it refused for lack of room
+    cap_value: str | None = None  # the member, or other value, for which that cap counts
     is_reservation: bool  # False for a take
 
 
@@ -55,6 +56,7 @@ class RefusalDay(msgspec.Struct, frozen=True, kw_only=True):
     last_at: dt.datetime
     count: int
     cap: str | None  # the code of the cap that refused them; None if the balance was too low
+    cap_value: str | None = None  # as in `Refusal`, of the last one
 
 
 class Refusals(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,13 +92,18 @@ def refusals_of(result: RefusalsResult) -> Refusals:
             over=row.over,
             cap=row.cap or None,
             cap_left=row.cap_left,
+            cap_value=row.cap_value or None,
             is_reservation=row.is_reservation,
         )
         for row in result.last
     ]
     days = [
         RefusalDay(
-            first_at=from_ns(row.first_ns), last_at=from_ns(row.last_ns), count=row.count, cap=row.cap or None
+            first_at=from_ns(row.first_ns),
+            last_at=from_ns(row.last_ns),
+            count=row.count,
+            cap=row.cap or None,
+            cap_value=row.cap_value or None,
         )
         for row in result.days
     ]

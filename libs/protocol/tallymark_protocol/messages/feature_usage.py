@@ -102,6 +102,7 @@ class RefusalRow(Message, frozen=True):
     is_reservation: bool
     cap: str = ""  # that has refused
     cap_left: int | None = None  # as `CapRefusal.left`
+    cap_value: str = ""  # the event's value of the first property that the cap goes by
 
 
 class RefusalDayRow(Message, frozen=True):
@@ -111,6 +112,7 @@ class RefusalDayRow(Message, frozen=True):
     last_ns: int
     count: int
     cap: str
+    cap_value: str = ""  # of the last refusal
 
 
 class RefusalsResult(Message, frozen=True):

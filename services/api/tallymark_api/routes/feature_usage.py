@@ -53,6 +53,9 @@ class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
     cap_left: Annotated[
         str | None, Meta(description="What was left of that cap, if it refused for lack of room.")
     ]
+    cap_value: Annotated[
+        str | None, Meta(description="The member, or other value, for which that cap counts.")
+    ]
 
 
 class RefusalDayDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +65,7 @@ class RefusalDayDocument(msgspec.Struct, frozen=True, kw_only=True):
     last_at: str
     count: int
     cap: Annotated[str | None, Meta(description="The cap that refused them. Null: the balance was too low.")]
+    cap_value: Annotated[str | None, Meta(description="The member, or other value, of the last one.")]
 
 
 class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,6 +115,7 @@ async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocu
             over=values.shown(one.over, decimals),
             is_reservation=one.is_reservation,
             cap=one.cap,
+            cap_value=one.cap_value,
             cap_left=values.shown_amount(one.cap_left, decimals),
         )
         for one in found.last
@@ -121,6 +126,7 @@ async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocu
             last_at=rfc3339(to_ns(one.last_at)),
             count=one.count,
             cap=one.cap,
+            cap_value=one.cap_value,
         )
         for one in found.days
     ]

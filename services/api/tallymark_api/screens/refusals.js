@@ -14,10 +14,10 @@ import { capInWords } from "./terms.js";
 const FIRST_DAYS = 4; // rows that are shown before a click
 
 /** Returns why one call was refused. `cap` names the cap that refused it, and then what was left is that of the cap. */
-function reasonOf({ amount, left, over, cap_left: capLeft }, cap, unit) {
+function reasonOf({ amount, left, over, cap_left: capLeft, cap_value: value }, cap, unit) {
   const lack = (rest) => `${Number(rest) > 0 ? `had only ${inUnit(rest, unit)} left` : "was used up"}, and the call needed ${inUnit(amount, unit)}.`;
   if (!cap) return `The allowance ${lack(left)}${Number(over) > 0 ? ` The overage was ${inUnit(over, unit)} already.` : ""}`;
-  return capLeft === null ? `The cap ${cap} couldn't count the call, for example because it lacked the cap's dimension.` : `The cap ${cap} ${lack(capLeft)}`;
+  return capLeft === null ? `The cap ${cap} couldn't count the call, for example because it lacked the cap's dimension.` : `The cap ${cap}${value ? `, for ${value},` : ""} ${lack(capLeft)}`;
 }
 
 /** Returns the times of some refusals, under "Today", "Yesterday" or their date. */
@@ -40,7 +40,7 @@ function rowsOf({ feature, days, last }, entitlement, caps, zone) {
   const why = (group) => {
     const call = last.find(({ at, cap }) => at === group.last_at && cap === group.cap);
     if (call) return `${group.count > 1 ? "The last one: " : ""}${reasonOf(call, titleOf(call.cap), unit)}`;
-    return group.cap ? `The cap ${titleOf(group.cap)} refused ${group.count > 1 ? "them" : "it"}.` : "The allowance had too little left.";
+    return group.cap ? `The cap ${titleOf(group.cap)} refused ${group.count > 1 ? "them" : "it"}${group.cap_value ? `, ${group.count > 1 ? "the last one " : ""}for ${group.cap_value}` : ""}.` : "The allowance had too little left.";
   };
   return {
     days: days.map((one) => [whenOf(one, zone), named("feature", feature), one.count, h("span", {}, why(one), h("small", {}, termsOf(one.cap)))]),

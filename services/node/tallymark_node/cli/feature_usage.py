@@ -66,6 +66,7 @@ def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
             **output.exact(amount=one.amount, left=one.left, over=one.over),
             "is_reservation": one.is_reservation,
             **({"cap": one.cap, **output.exact(cap_left=one.cap_left)} if one.cap else {}),
+            **({"cap_value": one.cap_value} if one.cap_value else {}),
         }
         for one in refusals.last
     ]
@@ -75,6 +76,7 @@ def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
             "last_at": output.iso(to_ns(one.last_at)),
             "count": one.count,
             "cap": one.cap,
+            **({"cap_value": one.cap_value} if one.cap_value else {}),
         }
         for one in refusals.days
     ]
@@ -103,7 +105,8 @@ def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
         (
             output.moment(to_ns(one.at)),
             ("reservation" if one.is_reservation else "take")
-            + (f", by the cap {one.cap}" if one.cap else ""),
+            + (f", by the cap {one.cap}" if one.cap else "")
+            + (f" for {one.cap_value}" if one.cap_value else ""),
             amount_text(one.amount, measure),
             "" if one.cap_left is None else amount_text(one.cap_left, measure),
             *(amount_text(amount, measure) for amount in (one.left, one.over)),
@@ -117,7 +120,8 @@ def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
             (
                 f"{one.first_at:%Y-%m-%d}",
                 f"{one.first_at:%H:%M} to {one.last_at:%H:%M}",
-                f"the cap {one.cap}" if one.cap else "the allowance",
+                (f"the cap {one.cap}" if one.cap else "the allowance")
+                + (f", last for {one.cap_value}" if one.cap_value else ""),
                 f"{one.count:,}",
             )
             for one in refusals.days

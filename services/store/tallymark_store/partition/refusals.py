@@ -51,6 +51,8 @@ class _Refused(NamedTuple):
     caps: tuple[str, ...] = ()  # by row
     days: bytes = b""  # the row with the newest refusal first
     day_caps: tuple[str, ...] = ()  # by day
+    values: tuple[str, ...] = ()  # by row
+    day_values: tuple[str, ...] = ()  # by day
 
 
 class _Record(NamedTuple):
@@ -112,15 +114,15 @@ class Refusals:
         """Return an account's refusals of a feature."""
         known = self._known.get((account, place)) or _Refused(0, self.since_ns)
         last = [
-            RefusalRow(time_ns, amount, left, over, is_reservation, cap, None if cap_left < 0 else cap_left)
-            for (time_ns, amount, left, over, is_reservation, cap_left), cap in zip(
-                _ROW.iter_unpack(known.rows), known.caps, strict=True
+            RefusalRow(time_ns, amount, left, over, is_reservation, cap, None if rest < 0 else rest, value)
+            for (time_ns, amount, left, over, is_reservation, rest), cap, value in zip(
+                _ROW.iter_unpack(known.rows), known.caps, known.values, strict=True
             )
         ]
         days = [
-            RefusalDayRow(first_ns, last_ns, count, cap)
-            for (first_ns, last_ns, count), cap in zip(
-                _DAY.iter_unpack(known.days), known.day_caps, strict=True
+            RefusalDayRow(first_ns, last_ns, count, cap, value)
+            for (first_ns, last_ns, count), cap, value in zip(
+                _DAY.iter_unpack(known.days), known.day_caps, known.day_values, strict=True
             )
         ]
         return RefusalsResult(feature, known.number, known.since_ns, last, days)
@@ -159,7 +161,7 @@ class Refusals:
 
 def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
     """Return an account's refusals with a newer one."""
-    time_ns, days, day_caps = row.time_ns, known.days, known.day_caps
+    time_ns, days, day_caps, day_values = row.time_ns, known.days, known.day_caps, known.day_values
     first_ns, count = time_ns, 0
     if row.cap in day_caps:
         at = day_caps.index(row.cap)
@@ -168,6 +170,7 @@ def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
             first_ns, count = began_ns, counted
             days = days[: at * _DAY.size] + days[(at + 1) * _DAY.size :]
             day_caps = day_caps[:at] + day_caps[at + 1 :]
+            day_values = day_values[:at] + day_values[at + 1 :]
     amount, cap_left = min(row.amount, limits.VALUE_MAX), -1 if row.cap_left is None else row.cap_left
     newest = _ROW.pack(time_ns, amount, row.left, row.over, row.is_reservation, cap_left)
     return _Refused(
@@ -177,4 +180,6 @@ def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
         (row.cap, *known.caps)[: limits.REFUSALS_MAX],
         (_DAY.pack(first_ns, time_ns, count + 1) + days)[: limits.REFUSAL_DAYS_MAX * _DAY.size],
         (row.cap, *day_caps)[: limits.REFUSAL_DAYS_MAX],
+        (row.cap_value, *known.values)[: limits.REFUSALS_MAX],
+        (row.cap_value, *day_values)[: limits.REFUSAL_DAYS_MAX],
     )

@@ -201,6 +201,7 @@ class _CapJudge:
         )
         self._numbers: list[int] = property_numbers(data, columns).tolist()
         self._held: set[tuple[int, int]] = set()  # the accounts and features whose reservations count
+        self._properties = b""  # of the event that was judged last
 
     def refusal(
         self,
@@ -222,10 +223,15 @@ class _CapJudge:
         properties = property_set_at(self._data, self._columns, self._numbers[event])
         if is_hold and (hold := hold_of(parse_properties(properties))) is not None:
             properties, time_ns = property_set(hold.properties.items()), self._append_ns
-        over = _overage_of(standing, taken, cost)
+        over, self._properties = _overage_of(standing, taken, cost), properties
         return self._caps.judge(
             account, place, cost, over, time_ns, self._append_ns, properties, checks=True, counts=counts
         )
+
+    def cause(self, cap: CapRefusal) -> tuple[str, int | None, str]:
+        """Return the last fields of a `RefusalRow`, for the event that was judged last."""
+        value = parse_properties(self._properties).get(cap.dimensions[0], "") if cap.dimensions else ""
+        return cap.code, cap.left, value[: limits.REFUSAL_VALUE_CHARACTERS_MAX]
 
 
 def judge_takes(
@@ -374,7 +380,7 @@ def _judge_takes(
             else:
                 verdicts[event] = _LIMIT_REACHED
                 left, _, over, _ = _room_after(standing, used, reserved)
-                by_cap = ("", None) if cap is None else (cap.code, cap.left)
+                by_cap = ("", None, "") if cap is None or by_caps is None else by_caps.cause(cap)
                 row = RefusalRow(append_ns, cost, left, over, until_ns >= 0, *by_cap)
                 refused.append(Refusal(account, place, row))
         left, resets_ns, over, _ = _room_after(standing, used, reserved)

@@ -59,9 +59,9 @@ def test_yesterday_is_known_after_hundreds_of_refusals_today():
         refuse(refusals, 1, today + number, "daily" if number % 5 else "")
     days = [msgspec.structs.astuple(day) for day in refusals.of(1, 0, "api").days]
     assert days[:3] == [
-        (today + 1, today + 499, 400, "daily"),
-        (today, today + 495, 100, ""),
-        (today - 5, today - 1, 2, "daily"),
+        (today + 1, today + 499, 400, "daily", ""),
+        (today, today + 495, 100, "", ""),
+        (today - 5, today - 1, 2, "daily", ""),
     ]
     assert len(days) == limits.REFUSAL_DAYS_MAX
     assert refusals.counts(0) == {1: (561, today + 499)}
