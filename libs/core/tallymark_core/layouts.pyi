@@ -887,6 +887,7 @@ class Balance:
     STARTS_NS: int
     ENDS_NS: int
     RECURS: int
+    WAS_USED_UP: int
     WORDS: int
 
 class Forecast:
@@ -895,6 +896,7 @@ class Forecast:
     RUNS_OUT_NS: int
     ROOM: int
     RESETS_NS: int
+    HAS_RUN_OUT: int
     WORDS: int
 
 class AccountRow:
@@ -915,6 +917,9 @@ class AccountRow:
     USED_UNTIL_NS: int
     HAS_PACE: int
     RUNS_OUT_NS: int
+    HAS_RUN_OUT: int
+    OVER_UNTIL_NS: int
+    REFUSED_NS: int
     WORDS: int
 
 class Record:

@@ -704,7 +704,7 @@ class Signatures:
         /,
     ) -> int: ...
     def estimate(
-        self, recent: Address, balances: Address, count: int, now: int, found: Address, /
+        self, recent: Address, balances: Address, count: int, refused_ns: int, now: int, found: Address, /
     ) -> None: ...
     def read_recent_costs(
         self,

@@ -84,7 +84,7 @@ async def live(client, rng, names, now):
 
 def runs_out(row):
     one = row.entitlement
-    if one.amount and one.used >= one.amount:
+    if one.amount and (one.used >= one.amount or (one.estimate and one.estimate.has_run_out)):
         return -math.inf
     date = one.estimate and one.estimate.runs_out_at
     return None if date is None else date.timestamp()
@@ -192,6 +192,10 @@ async def test_a_list_has_who_should_upgrade(tmp_path):
             ("refused", "free", "Starter", 0, 2),
         ]
         assert abs(page.rows[-1].last_refused_at - START) < dt.timedelta(minutes=5)
+        assert [row.account for row in (await client.customers("api", outgrown=True)).rows] == [
+            "over",
+            "refused",
+        ]
         counted = await client.customers("api", limit=0)
         assert (counted.rows, counted.total, counted.cursor) == ([], 4, None)
 
@@ -211,6 +215,9 @@ async def test_a_list_has_who_should_upgrade(tmp_path):
         for feature, plan in (("api", "gold"), ("sso", None)):
             with pytest.raises(NotFoundError):
                 await client.customers(feature, plan=plan)
+        for days, outgrown in ((35, ["over"]), (30, [])):  # the month with the overage ends on March 3
+            await client.advance_clock(days=days)
+            assert [row.account for row in (await client.customers("api", outgrown=True)).rows] == outgrown
 
 
 def test_the_list_over_http(server, api):

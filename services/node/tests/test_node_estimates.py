@@ -212,3 +212,36 @@ async def test_the_pace_counts_spilled_days_and_many_cells(tmp_path):
             assert (await pace(client, "acme"), await pace(client, "wide")) == ((100, 7), (3_000, 7))
         page = await client.customers("api", order="runs_out")
         assert [row.account for row in page.rows] == ["acme", "wide"]
+
+
+async def test_the_weekdays_of_a_weekend_account_are_no_stop(tmp_path):
+    async with site(tmp_path) as client:
+        await client.subscribe("acme", "hard")
+        await client.advance_clock(to=march(8))
+        await use(client, "acme", -8, [140, 140, 0, 0, 0, 0, 0] * 2 + [140, 140])
+        found = await estimate(client, "acme")
+        assert (found.per_day, found.runs_out_at) == (40, None)
+
+
+async def test_an_account_whose_takes_no_longer_fit_has_run_out(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(1))
+        for account in ("acme", "greedy"):
+            await client.subscribe(account, "hard")
+        await client.advance_clock(to=march(11))
+        await use(client, "acme", 1, [197] * 10)
+        await use(client, "greedy", 1, [100] * 10)
+        assert not await client.take("acme", "calls", 99)
+        assert not await client.take("greedy", "calls", 5_000)
+        await client.advance_clock(to=march(14))
+        found = await estimate(client, "acme")
+        assert (found.per_day, found.runs_out_at, found.has_run_out, found.month_total) == (
+            197,
+            None,
+            True,
+            1_970,
+        )
+        assert not (await estimate(client, "greedy")).has_run_out
+        assert [row.account for row in (await client.customers("api", runs_out_before=march(1))).rows] == [
+            "acme"
+        ]

@@ -40,6 +40,9 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
     month_total: int  # the usage, with overage, at which the account's billing month will end
     month_ends_at: dt.datetime
     days: int  # how many days the pace rests on; at most 7
+    has_run_out: bool = (
+        False  # True if nothing is left, or takes are refused with less than a day's usage left
+    )
 
 
 class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,6 +164,7 @@ def _estimate_of(found: PaceEstimate) -> Estimate:
         month_total=found.month_total,
         month_ends_at=from_ns(found.month_end_ns),
         days=found.days,
+        has_run_out=found.has_run_out,
     )
 
 

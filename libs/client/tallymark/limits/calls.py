@@ -214,6 +214,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         runs_out_before: Instant | None = None,
         allowed: bool | None = None,
         used_since: Instant | None = None,
+        outgrown: bool | None = None,
         limit: int = 100,
         cursor: str | None = None,
         timeout: float | None = None,
@@ -232,6 +233,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             runs_out_before: the account has run out, or is on course to run out before this instant.
             allowed: as in an `Entitlement`.
             used_since: the account has usage in a billing month that ends after this instant.
+            outgrown: whether the account runs out within 30 days, or was refused or had overage in the last 30.
             limit: the most rows of the page, up to 10,000. With 0, the result only has `total`.
             cursor: the `cursor` of the previous page.
             timeout: in seconds, including retries.
@@ -243,7 +245,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         """
         before_ns, since_ns = (None if one is None else to_ns(one) for one in (runs_out_before, used_since))
         where = CustomerFilter(
-            search, plan or "", min_share, has_overage, was_refused, before_ns, allowed, since_ns
+            search, plan or "", min_share, has_overage, was_refused, before_ns, allowed, since_ns, outgrown
         )
         after = None if cursor is None else position_of(cursor, order)
         asked = checked(CustomerList(feature, order, where, limit, after), "an argument")

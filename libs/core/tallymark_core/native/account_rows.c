@@ -29,6 +29,11 @@ static void add_balance(tm_account_row *found, balances *list, tm_balance one) {
         found->known = KNOWN_NOTHING;
 }
 
+static bool was_used_up(const tm_ledger *ledger, const tm_grant *grant) {
+    const tm_annex *annex = annex_of(ledger, grant - ledger->grants);
+    return annex->past_ns && annex->past_amount > 0 && to_wide(annex->past.used) >= annex->past_amount;
+}
+
 static void add_running(const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balances *list) {
     int64_t amount = amount_of(ledger, grant), used = clamped(to_wide(grant->present.used));
     bool is_unlimited = amount == UNLIMITED || found->amount == UNLIMITED;
@@ -42,6 +47,7 @@ static void add_running(const tm_ledger *ledger, const tm_grant *grant, tm_accou
             .starts_ns = max_i64(grant->window_start, grant->starts_ns),
             .ends_ns = min_i64(grant->window_end, grant->expires_ns),
             .recurs = recurs(grant) || (grant->every & EVERY_PLAN),
+            .was_used_up = used && was_used_up(ledger, grant), /* an unused default allowance may have no row */
         });
     found->overage = clamped((wide)found->overage + to_wide(grant->present.beyond));
 }
@@ -70,7 +76,7 @@ static void add_default(
 
 static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, tm_account_row *found, balances *list) {
     int64_t first = tm_first_grant(ledger, found->account, feature);
-    *found = (tm_account_row){.account = found->account, .known = KNOWN_ALL};
+    *found = (tm_account_row){.account = found->account, .known = KNOWN_ALL, .refused_ns = found->refused_ns};
     list->count = 0;
     const tm_grant *own = NULL;
     bool is_replaced = false;
@@ -100,6 +106,7 @@ static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, 
         const tm_month *month = &ledger->months[row];
         if (to_wide(month->included) || to_wide(month->over))
             found->used_until_ns = max_i64(found->used_until_ns, month->period.end);
+        if (to_wide(month->over)) found->over_until_ns = max_i64(found->over_until_ns, month->period.end);
         row = (int64_t)month->next - 1;
     }
     if (found->known != KNOWN_ALL) return;
@@ -126,7 +133,8 @@ int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_
         if (read < 0) return -1;
         cells += read;
         tm_forecast forecast;
-        tm_estimate(&recent, list.all, list.count, now, &forecast);
+        tm_estimate(&recent, list.all, list.count, found->refused_ns, now, &forecast);
+        found->has_run_out = found->known == KNOWN_ALL && forecast.days > 0 && forecast.has_run_out;
         found->has_pace = forecast.days > 0;
         found->runs_out_ns = found->known == KNOWN_ALL ? forecast.runs_out_ns : 0;
     }

@@ -25,6 +25,7 @@ typedef struct {
     wide overage_room; /* what soft limits still allow; ENDLESS */
     int64_t began_ns;  /* when the latest grant or window began; 0: nothing is in force */
     int64_t resets_ns;
+    bool was_used_up; /* some grant, in this window or the one before */
 } summary;
 
 static summary summary_of(const tm_balance *balances, int64_t count, int64_t now) {
@@ -38,6 +39,7 @@ static summary summary_of(const tm_balance *balances, int64_t count, int64_t now
         if (one->recurs) found.resets_ns = min_i64(found.resets_ns, one->ends_ns);
         found.began_ns = max_i64(found.began_ns, one->starts_ns);
         found.left += one->left;
+        found.was_used_up |= one->was_used_up || one->left == 0;
         found.overage_room += (wide)one->overage_max - one->overage;
         is_unlimited |= one->left == UNLIMITED;
         has_endless_overage |= one->overage_max == UNLIMITED;
@@ -57,14 +59,22 @@ static tm_interval idle_days(const int64_t *costs, int64_t day) {
     return run;
 }
 
-/* Return the days on which a limit has stopped the account: until now, or until a reset, a top-up or another plan. */
-static tm_interval stopped_days(const tm_recent_costs *recent, summary all) {
-    if (all.began_ns && all.left == 0 && all.overage_room == 0) return idle_days(recent->costs, 0);
+/* Return whether a limit refuses the account: nothing is left, or a take was refused with less than a day's usage left. */
+static bool is_stopped(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
+    if (!all.began_ns || all.left >= ENDLESS || all.overage_room >= ENDLESS) return false;
+    int64_t last = idle_days(recent->costs, 0).end;
+    wide room = all.left + all.overage_room;
+    return room == 0 || (refused_ns >= all.began_ns && last < RECENT_DAYS && room < recent->costs[last]);
+}
+
+/* Return the days on which a limit had stopped the account, until a reset, a top-up or another plan. */
+static tm_interval earlier_stop(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
     int64_t day_ns = ONE_DAY_SECONDS * ONE_SECOND_NS;
     int64_t day_before = (max_i64(recent->today_ns - all.began_ns, 0) + day_ns - 1) / day_ns;
     tm_interval run = idle_days(recent->costs, day_before);
-    bool has_resumed = run.start > 0;
-    return has_resumed && run.end - run.start >= BREAK_DAYS_MIN ? run : (tm_interval){0, 0};
+    bool has_resumed = run.start > 0, was_refused = refused_ns >= recent->today_ns - (run.end + 1) * day_ns;
+    bool was_stopped = was_refused || (all.was_used_up && all.overage_room < ENDLESS);
+    return has_resumed && was_stopped && run.end - run.start >= BREAK_DAYS_MIN ? run : (tm_interval){0, 0};
 }
 
 static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_forecast *found) {
@@ -105,13 +115,16 @@ static wide end_of_balances(const tm_balance *balances, int64_t count, int64_t n
     return time;
 }
 
-void tm_estimate(
-    const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t now, tm_forecast *found) {
+void tm_estimate(const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t refused_ns,
+    int64_t now, tm_forecast *found) {
     summary all = summary_of(balances, count, now);
     *found = (tm_forecast){.room = UNLIMITED, .resets_ns = all.resets_ns};
     if (all.left < ENDLESS && all.overage_room < ENDLESS) found->room = clamped(all.left + all.overage_room);
-    find_pace(recent, stopped_days(recent, all), found);
-    if (!found->cost || all.left == 0 || all.left >= ENDLESS) return;
+    bool has_stopped = is_stopped(recent, all, refused_ns);
+    if (has_stopped) found->room = 0;
+    found->has_run_out = has_stopped || (all.began_ns && all.left == 0);
+    find_pace(recent, has_stopped ? idle_days(recent->costs, 0) : earlier_stop(recent, all, refused_ns), found);
+    if (!found->cost || found->has_run_out || all.left == 0 || all.left >= ENDLESS) return;
     wide end = end_of_balances(balances, count, now, found);
     if (end < all.resets_ns && end - now <= (wide)DAYS_AHEAD_MAX * ONE_DAY_SECONDS * ONE_SECOND_NS)
         found->runs_out_ns = (int64_t)end;

@@ -1559,9 +1559,10 @@ typedef struct {
     int64_t left; /* UNLIMITED */
     int64_t overage;
     int64_t overage_max;
-    int64_t starts_ns; /* the later of the starts of the grant and the window */
-    int64_t ends_ns;   /* the earlier of their ends */
-    int64_t recurs;    /* whether another amount may follow that end: the next window's, or the next plan's */
+    int64_t starts_ns;   /* the later of the starts of the grant and the window */
+    int64_t ends_ns;     /* the earlier of their ends */
+    int64_t recurs;      /* whether another amount may follow that end: the next window's, or the next plan's */
+    int64_t was_used_up; /* in the window before */
 } tm_balance;
 
 typedef struct {
@@ -1570,6 +1571,7 @@ typedef struct {
     int64_t runs_out_ns; /* 0: not before `resets_ns`, or the grants have run out already */
     int64_t room;        /* how much more the limits allow until `resets_ns`; UNLIMITED */
     int64_t resets_ns;   /* when a window or a plan ends, or another grant starts; TIME_END: never */
+    int64_t has_run_out; /* nothing is left, or too little for the account's takes */
 } tm_forecast;
 
 /* Which figures of an account its rows tell. With KNOWN_USAGE a window is over, and only `used` and `overage` hold. */
@@ -1592,6 +1594,9 @@ typedef struct {
     int64_t used_until_ns;  /* the end of the last month with usage; holds whatever `known` is, as the next field */
     int64_t has_pace;
     int64_t runs_out_ns; /* as in `tm_forecast` */
+    int64_t has_run_out;
+    int64_t over_until_ns; /* as `used_until_ns`, of overage */
+    int64_t refused_ns;    /* the caller gives it, as for `tm_estimate` */
 } tm_account_row;
 
 /* Write the accounts whose chains of a feature begin in the grants from `*row` up to `end`, and return their number.
@@ -1603,9 +1608,10 @@ TM_QUICK int64_t tm_list_accounts(
 TM_LONG int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature, int64_t now,
     tm_account_row *rows, int64_t count, int64_t cells_max);
-/* Find an account's pace, and when its balances run out at that pace. */
-TM_DIRECT void tm_estimate(
-    const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t now, tm_forecast *found);
+/* Find an account's pace, and when its balances run out at that pace. `refused_ns` is the time of its last take that
+ * was refused because too little was left; 0: none. */
+TM_DIRECT void tm_estimate(const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t refused_ns,
+    int64_t now, tm_forecast *found);
 /* Write an account's recent costs, from memory and files. Return the number of cells that were read, -1 for damage. */
 TM_DIRECT int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account, int64_t now,

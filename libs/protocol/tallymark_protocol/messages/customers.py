@@ -17,6 +17,7 @@ class CustomerFilter(Message, frozen=True):
     runs_out_before_ns: int | None = None  # accounts that have run out already meet this, too
     is_allowed: bool | None = None
     used_since_ns: int | None = None  # a billing month with usage ends after this instant
+    is_outgrown: bool | None = None  # see `rules.customers.OUTGROWN_DAYS`
 
 
 class CustomerPosition(Message, frozen=True, gc=False):

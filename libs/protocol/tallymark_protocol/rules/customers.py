@@ -11,6 +11,8 @@ from tallymark_protocol.messages import CustomerList
 
 ORDERS: Final = ("account", "plan", "share", "used", "amount", "left", "overage", "refusals", "runs_out")
 REFUSAL_DAYS: Final = 30  # for which the list counts refusals
+# An account has outgrown its grants if it runs out within so many days, or was refused or had overage as recently.
+OUTGROWN_DAYS: Final = 30
 _SEARCH_CHARACTERS_MAX: Final = 256
 
 

@@ -50,6 +50,12 @@ class CustomerParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         str | None,
         Meta(description="Only accounts with usage in a billing month that ends after this instant."),
     ] = None
+    outgrown: Annotated[
+        Flag,
+        Meta(
+            description="Whether the account runs out within 30 days, or was refused or had overage in the last 30."
+        ),
+    ] = None
     limit: Annotated[int, Meta(ge=0, le=CUSTOMERS_PAGE_MAX)] = 100
     cursor: Annotated[str, Meta(description="From the previous page.")] = ""
 
@@ -105,6 +111,7 @@ async def list_customers(context: ApiContext, call: Call) -> Answer:
         runs_out_before=params.runs_out_before,
         allowed=_FLAGS[params.allowed],
         used_since=params.used_since,
+        outgrown=_FLAGS[params.outgrown],
         limit=params.limit,
         cursor=params.cursor or None,
         timeout=limits.CALL_SECONDS,

@@ -35,6 +35,10 @@ class EstimateDocument(msgspec.Struct, frozen=True, kw_only=True):
     ]
     month_ends_at: str
     days: Annotated[int, Meta(description="How many days the pace rests on.")]
+    has_run_out: Annotated[
+        bool,
+        Meta(description="Whether nothing is left, or takes are refused with less than a day's usage left."),
+    ]
 
 
 class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,6 +147,7 @@ def _estimate_document(found: Estimate, decimals: int | None) -> EstimateDocumen
         month_total=values.shown(found.month_total, decimals),
         month_ends_at=rfc3339(to_ns(found.month_ends_at)),
         days=found.days,
+        has_run_out=found.has_run_out,
     )
 
 

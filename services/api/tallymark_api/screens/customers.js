@@ -11,7 +11,7 @@ import { ranking, shownSpan } from "./usage.js";
 
 const [ROWS, TYPING_MS] = [200, 150];
 const ORDERS = [["total", "largest usage"], ["rise", "largest rise"], ["fall", "largest fall"]];
-const CANDIDATES = { order: "runs_out", within: "30" }; // who has run out, or is on course to
+const CANDIDATES = { order: "runs_out", outgrown: "true" };
 
 const listed = (accounts, rows) => `${many(accounts, "account")}${accounts > rows.length ? `, the first ${number(rows.length)} listed` : ""}`;
 
@@ -63,7 +63,7 @@ function byFeature(settings, features, plans) {
   const chosen = (code) => features.find((one) => one.code === code) ?? features[0];
   const choice = { feature: chosen(settings.get("feature")).code, order: settings.get("order") || "-share", ...Object.fromEntries(FILTERS.map((name) => [name, settings.get(name) ?? ""])) };
   let [cursors, timer] = [[]];
-  const around = () => views(choice.within === CANDIDATES.within ? "Upgrade candidates" : "Limits", choice.feature, chosen(choice.feature).draws[0].metric);
+  const around = () => views(choice.outgrown ? "Upgrade candidates" : "Limits", choice.feature, chosen(choice.feature).draws[0].metric);
   let links = around();
   const keep = () => {
     history.replaceState(null, "", address(["customers"], choice));
@@ -89,7 +89,7 @@ function byFeature(settings, features, plans) {
     timer = setTimeout(list.refill, TYPING_MS);
   };
   const fields = h("div", { class: "filters wide", role: "search", input: onChoice }, searchField(choice.search), customerFields(features, plans, choice));
-  return ["Customers", h("h1", {}, "Customers", h("small", {}, "What each account has used of its allowance and credits, and when they run out at the last week's pace.")), links, fields, list];
+  return ["Customers", h("h1", {}, "Customers", h("small", {}, choice.outgrown ? "Accounts that run out within 30 days, or that were refused or had overage in the last 30 days." : "What each account has used of its allowance and credits, and when they run out at the last week's pace.")), links, fields, list];
 }
 
 /** All accounts with usage, searched while somebody types. */

@@ -4,7 +4,7 @@ import { ask } from "./api.js";
 import { nowMs } from "./clock.js";
 import { amountCell, badge, h, link, meter, moment, options, save, table } from "./elements.js";
 import { day, many, number } from "./format.js";
-import { choicesOf, titleOf } from "./names.js";
+import { titleOf } from "./names.js";
 import { act } from "./parts.js";
 
 const [ROWS, SAVED_ROWS, DAY_MS, NEAR] = [50, 10_000, 86_400_000, 0.8];
@@ -18,7 +18,7 @@ const WITHIN = [["", "any"], ["0", "has run out"], ["7", "within 7 days"], ["30"
 const SAVED = ["account", "plan", "share", "total_used", "amount", "overage", "refusals", "last_refused_at", "runs_out_at"];
 
 /** The settings of the list that an address has besides the feature. */
-export const FILTERS = ["search", "plan", "min_share", "within", "has_overage", "was_refused"];
+export const FILTERS = ["search", "plan", "min_share", "within", "has_overage", "was_refused", "outgrown"];
 
 const reversed = (order) => (order.startsWith("-") ? order.slice(1) : `-${order}`);
 
@@ -33,9 +33,9 @@ function shareCell({ share, amount }) {
 }
 
 function runOutCell({ estimate, share, used, amount }, zone) {
-  if (share !== null && used === amount) return badge("has run out", "bad");
+  if (share !== null && (used === amount || estimate?.has_run_out)) return badge("has run out", "bad");
   if (estimate?.runs_out_at) return moment(estimate.runs_out_at, day(estimate.runs_out_at, zone));
-  return amount === null || share === null ? "" : h("span", { class: "soft" }, estimate ? "not at this pace" : "too little usage");
+  return amount === null || share === null ? "" : h("span", { class: "soft" }, estimate ? "not at this pace" : "too few days to tell");
 }
 
 function cells(one, zone) {
@@ -86,8 +86,8 @@ export function customerFields(features, plans, choice) {
   const check = (text, name) => h("label", { class: "check" }, h("input", { name, type: "checkbox", value: "true", checked: choice[name] === "true" }), text);
   const orders = COLUMNS.flatMap(([name, order]) => [[order, name], [reversed(order), `${name}, reversed`]]);
   const bases = plans.filter(({ kind = "base" }) => kind === "base").map(({ code }) => code);
-  return [select("Feature", "feature", choicesOf("feature", features.map(({ code }) => code))),
-    bases.length > 0 && select("Plan", "plan", [["", "any"], ...choicesOf("plan", bases)]),
+  return [select("Feature", "feature", features.map(({ code }) => [code, titleOf("feature", code)])),
+    bases.length > 0 && select("Plan", "plan", [["", "any"], ...bases.map((code) => [code, titleOf("plan", code)])]),
     select("Share used", "min_share", SHARES), select("Runs out", "within", WITHIN), select("Sort by", "order", orders, { class: "phone" }),
     check("With overage", "has_overage"), check("Refused", "was_refused")];
 }

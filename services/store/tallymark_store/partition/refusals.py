@@ -127,6 +127,14 @@ class Refusals:
         ]
         return RefusalsResult(feature, known.number, known.since_ns, last, days)
 
+    def last_short_ns(self, account: int, place: int) -> int:
+        """Return when an account was last refused by its balance, and not by a cap; 0 if that isn't known."""
+        known = self._known.get((account, place))
+        if known is None or "" not in known.caps:
+            return 0
+        time_ns: int = _ROW.unpack_from(known.rows, known.caps.index("") * _ROW.size)[0]
+        return time_ns
+
     def counts(self, place: int, since_ns: int = 0) -> dict[int, RefusalCount]:
         """Return by account the refusals of a feature; with `since_ns`, those from its UTC day on."""
         start_ns, found = since_ns - since_ns % DAY_NS, {}

@@ -12,8 +12,9 @@ from tallymark_core.layouts import AccountRow
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import CustomerPosition, CustomerRow, EntitlementResult, StoreCustomers
+from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.rules.customers import is_reversed
+from tallymark_protocol.rules.customers import OUTGROWN_DAYS, is_reversed
 from tallymark_protocol.rules.entitlements import sums_of
 from tallymark_protocol.values.name_search import name_test
 from tallymark_store.ledger.arrays import Ints
@@ -36,6 +37,7 @@ _FIGURES: Final = [  # that an entitlement completes
     AccountRow.OVERAGE,
     AccountRow.HAS_ROOM,
     AccountRow.RUNS_OUT_NS,
+    AccountRow.HAS_RUN_OUT,
 ]
 
 
@@ -73,7 +75,10 @@ class CustomerSelection:
         self._idle_figures: dict[Terms | None, list[int]] = {}
         self._first: list[Position] = []
         self._last: Position | None = None  # of the first rows, once there are enough
-        self.needs_pace = self._order == "runs_out" or self._where.runs_out_before_ns is not None
+        self.needs_pace = self._order == "runs_out" or (
+            self._where.runs_out_before_ns,
+            self._where.is_outgrown,
+        ) != (None, None)
         self.total = 0
 
     def wanted(self, accounts: Accounts, now_ns: int) -> Accounts:
@@ -136,15 +141,17 @@ class CustomerSelection:
     def complete(self, rows: Ints, unknown: Unknown, found: EntitlementResult) -> None:
         """Write the figures of an account's entitlement into its row."""
         sums, runs_out_ns = sums_of(found), 0 if found.estimate is None else found.estimate.runs_out_ns
-        amounts = sums.amount, sums.left, sums.used + sums.overage, sums.overage, sums.is_allowed, runs_out_ns
+        amounts = sums.amount, sums.left, sums.used + sums.overage, sums.overage, sums.is_allowed
+        has_run_out = found.estimate is not None and found.estimate.has_run_out
         figures = [UNLIMITED if one is None else min(one, limits.VALUE_MAX) for one in amounts]
+        figures += runs_out_ns, has_run_out
         rows[unknown.at, _FIGURES] = figures
         if unknown.terms is not None and not (sums.used or sums.overage or found.held):
             self._idle_figures[unknown.terms] = figures
 
     def add(self, rows: Ints, now_ns: int) -> None:
         """Count the rows that meet the filter, and keep those that are among the first."""
-        rows = rows[self._meets_filter(rows)]
+        rows = rows[self._meets_filter(rows, now_ns)]
         self.total += len(rows)
         accounts, (keys, seconds) = accounts_of(rows), self._keys(rows, now_ns)
         is_near = np.full(len(rows), self._call.limit > 0)
@@ -181,15 +188,20 @@ class CustomerSelection:
         refused = self._refused.get(account, _NO_REFUSAL)
         return CustomerRow(CustomerPosition(*position), self._plan_of(account, now_ns), *refused)
 
-    def _meets_filter(self, rows: Ints) -> Mask:
+    def _meets_filter(self, rows: Ints, now_ns: int) -> Mask:
         where, found = self._where, np.ones(len(rows), np.bool_)
         if where.min_share is not None:
             found &= _shares(rows) >= where.min_share
         if where.has_overage is not None:
             found &= (rows[:, AccountRow.OVERAGE] > 0) == where.has_overage
         if where.runs_out_before_ns is not None:
-            runs_out_ns = rows[:, AccountRow.RUNS_OUT_NS]
-            found &= _have_run_out(rows) | ((runs_out_ns != 0) & (runs_out_ns < where.runs_out_before_ns))
+            found &= _run_out_before(rows, where.runs_out_before_ns)
+        if where.is_outgrown is not None:
+            span_ns = OUTGROWN_DAYS * DAY_NS
+            is_outgrown = _run_out_before(rows, now_ns + span_ns) | (rows[:, AccountRow.OVERAGE] > 0)
+            is_outgrown |= rows[:, AccountRow.OVER_UNTIL_NS] > now_ns - span_ns
+            is_outgrown |= np.array([one in self._refused for one in accounts_of(rows).tolist()], np.bool_)
+            found &= is_outgrown == where.is_outgrown
         if where.is_allowed is not None:
             found &= (rows[:, AccountRow.HAS_ROOM] != 0) == where.is_allowed
         if where.used_since_ns is not None:
@@ -259,5 +271,12 @@ def _shares(rows: Ints) -> Keys:
 
 
 def _have_run_out(rows: Ints) -> Mask:
-    found: Mask = _shares(rows) > 0
-    return found & (rows[:, AccountRow.USED] - rows[:, AccountRow.OVERAGE] >= rows[:, AccountRow.AMOUNT])
+    amounts, covered = rows[:, AccountRow.AMOUNT], rows[:, AccountRow.USED] - rows[:, AccountRow.OVERAGE]
+    found: Mask = (amounts > 0) & ((covered >= amounts) | (rows[:, AccountRow.HAS_RUN_OUT] != 0))
+    return found
+
+
+def _run_out_before(rows: Ints, time_ns: int) -> Mask:
+    runs_out_ns = rows[:, AccountRow.RUNS_OUT_NS]
+    found: Mask = _have_run_out(rows) | ((runs_out_ns != 0) & (runs_out_ns < time_ns))
+    return found

@@ -7,6 +7,7 @@ cells, and the balances from the ledger.
 from __future__ import annotations
 
 import struct
+from itertools import repeat
 from typing import Final
 
 import numpy as np
@@ -93,6 +94,9 @@ class Estimator:
         ledger.move_to(now_ns)
         rows = np.empty((len(accounts), layouts.AccountRow.WORDS), np.int64)
         rows[:, layouts.AccountRow.ACCOUNT] = accounts.view(np.int64)
+        if with_pace:
+            refused_ns = map(self._partition.refusals.last_short_ns, accounts.tolist(), repeat(self.place))
+            rows[:, layouts.AccountRow.REFUSED_NS] = list(refused_ns)
         arrays = fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native
         sources = self.sources, len(self.sources) if with_pace else 0
         count = core.read_accounts(
@@ -111,8 +115,9 @@ class Estimator:
         coming = [one for one in balances if now_ns < one.starts_ns < one.expires_ns]
         packed = b"".join(map(_packed, in_force + coming))
         recent = self._recent_costs(account, now_ns)
-        core.estimate(recent, packed, len(in_force) + len(coming), now_ns, self._forecast.address)
-        cost, days, runs_out_ns, room, resets_ns = self._forecast.words
+        refused_ns = self._partition.refusals.last_short_ns(account, self.place)
+        core.estimate(recent, packed, len(in_force) + len(coming), refused_ns, now_ns, self._forecast.address)
+        cost, days, runs_out_ns, room, resets_ns, has_run_out = self._forecast.words
         if not days:
             return None
         end_ns, included, over = self._month(account, now_ns)
@@ -120,7 +125,9 @@ class Estimator:
         is_only_metered = over and not in_force  # no take is allowed, so the usage isn't taken
         if room != UNLIMITED and resets_ns >= end_ns and not is_only_metered:
             more = min(more, room)
-        return PaceEstimate(cost, days, runs_out_ns, min(included + over + more, limits.VALUE_MAX), end_ns)
+        return PaceEstimate(
+            cost, days, runs_out_ns, min(included + over + more, limits.VALUE_MAX), end_ns, bool(has_run_out)
+        )
 
     def _recent_costs(self, account: int, now_ns: int) -> int | bytes:
         """Return an account's `layouts.RecentCosts`, or their address."""
@@ -158,7 +165,7 @@ class Estimator:
 
 def _packed(balance: Balance) -> bytes:
     """Return a balance as the core's `tm_balance`."""
-    amount, window, every = balance.amount, balance.window, balance.every
+    amount, window, every, past = balance.amount, balance.window, balance.every, balance.past
     return _BALANCE.pack(
         UNLIMITED if amount == UNLIMITED else max(amount - balance.used, 0),
         min(balance.beyond, limits.VALUE_MAX),
@@ -166,4 +173,5 @@ def _packed(balance: Balance) -> bytes:
         max(window.start_ns, balance.starts_ns),
         min(window.end_ns, balance.expires_ns),
         window.end_ns < TIME_END_NS or bool(every & EVERY_PLAN),
+        balance.used > 0 and past is not None and 0 < past.amount <= past.used,
     )
