@@ -189,7 +189,7 @@ async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
     totals = {line.split(",")[0]: line.split(",")[-2] for line in lines}
     assert totals == {"account": "total", "globex": "29", "'=acme": "330", "own": "7"}
     await page.click("The bills of April 2025")
-    assert "own\t–\t7\tnot closed" in await page.text_with("not closed")
+    assert "own\t2025-03-05 to 2025-04-04\t–\t7\tnot closed" in await page.text_with("not closed")
     await client.close_bills("2025-04")
     for account, total in (("%3Dacme", "3300"), ("own", "70")):
         await page.go(f"{base}#/bills/{account}?period=2025-04")

@@ -61,7 +61,7 @@ async function months(account, features, billing) {
     const zone = billing.time_zone ?? own;
     return found.months.filter((one) => Number(one.used)).reverse().map((one) => [named("feature", code), days(one.period, zone), ...[one.used, one.included, one.over].map((amount) => amountCell(amount, unit?.name))]);
   });
-  return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["overage", true]], rows.flat(), "No feature was used in the last year.", `${account} months`)];
+  return [table([["feature", false], ["month", false], ["used", true], ["of it included", true], ["of it overage", true]], rows.flat(), "No feature was used in the last year.", `${account} months`)];
 }
 
 /** Returns a section that makes a link to the customer's own page. Only a key can issue its token. */
@@ -105,6 +105,7 @@ export async function account([name], settings) {
   const drawn = features.filter((one) => one.draws.length);
   const zoneOf = (code) => billing.time_zone ?? drawn.find((one) => one.code === code).time_zone;
   const others = features.filter((one) => !one.draws.length);
+  const hasOwnMonths = billing.day && billingStart(billing.day, billing.time_of_day, billing.time_zone) !== "day 1, UTC";
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles large wide", hidden: hasNone },
     drawn.map((one) => allowance(name, one.code, zoneOf(one.code), () => curve(name, one, metrics))), others.length > 0 && switches(name, others));
@@ -112,7 +113,7 @@ export async function account([name], settings) {
   const capped = drawn.length > 0 && capSection({ account: name, maySet: mayCredit, unitOf: unitsOf(features), zoneOf }, drawn.map(({ code }) => code));
   const [subscribed, granted] = await Promise.all([subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing)]);
   return [name,
-    h("h1", {}, name, h("small", {}, `Usage in ${note} `, billing.day && billingStart(billing.day, billing.time_of_day, billing.time_zone) !== "day 1, UTC" && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
+    h("h1", {}, name, h("small", {}, `Usage in ${note} `, hasOwnMonths && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
     hasNone && withoutUsage(name, tiles),
     ...joined,
     tiles,
@@ -120,7 +121,8 @@ export async function account([name], settings) {
     subscribed,
     capped,
     spanLinks(span, "UTC", ["accounts", name]),
-    live("Usage", () => usage(name, new URLSearchParams(span.settings)), { class: "wide" }),
+    live("Usage by the calendar", async () => [await usage(name, new URLSearchParams(span.settings)), hasOwnMonths && h("p", { class: "soft" },
+      `The account's billing month is ${days(billing.period, billing.time_zone)}, so the tiles above and `, link(["bills", name], "its bill"), " have other totals.")], { class: "wide" }),
     live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
     latestEvents("Latest events", { account: name, limit: LINES }),
     drawn.length > 0 && live("Billing months", () => months(name, drawn, billing), { class: "wide" }),

@@ -7,7 +7,7 @@ import { invoices } from "./invoices.js";
 import { linesOf, stateOf } from "./lines.js";
 import { metricLink, titleOf } from "./names.js";
 import { act, changing, live, sure } from "./parts.js";
-import { daysLater, later, nameOf, spanOf, thisMonth } from "./spans.js";
+import { days, daysLater, later, nameOf, spanOf, thisMonth } from "./spans.js";
 import { planInWords } from "./terms.js";
 
 const LISTED = 200; // bills, at least
@@ -46,6 +46,7 @@ function columnsOf(period, found, metrics) {
   return [
     ["account", false, (bill) => link(["bills", bill.account], bill.account, { period })],
     ...(found.some((bill) => bill.plans.length) ? [["plans", false, plansOf]] : []),
+    ...(found.some((bill) => Date.parse(bill.period.start) !== Date.parse(period)) ? [["billing period (UTC)", false, (bill) => days(bill.period, "UTC")]] : []),
     ...codesOf("features", "feature").flatMap((code) => [["used", "used"], ["overage", "over"]].map(([part, field]) => [headOf("feature", code, part), true, partOf(code, field)])),
     ...codesOf("usage", "metric").map((code) => [headOf("metric", code, "total"), true, (bill) => totalOf(bill, code, metrics)]),
     ...(found.some((bill) => bill.adjustments.length) ? [["adjustments", true, (bill) => bill.adjustments.length]] : []),

@@ -51,7 +51,7 @@ async function line(section) {
   const wrong = troubles(found);
   return [h("p", { class: "row" },
     h("span", {}, h("strong", {}, number(found.rate)), ` ${found.rate === 1 ? "event" : "events"} per second`),
-    wrong.length ? link(["cluster"], wrong.join("; "), {}, { class: "bad" }) : link(["cluster"], `${many(found.stores.length, "store")} up, ${many(found.partitions.length, "partition")} with a leader`))];
+    wrong.length ? link(["cluster"], wrong.join("; "), {}, { class: "bad" }) : link(["cluster"], `The cluster is healthy: ${many(found.stores.length, "store")} up`))];
 }
 
 /** Each curve has a name, the value of a reading, and perhaps the words for a value. */

@@ -48,7 +48,7 @@ export function capEditor(prefix, known) {
       field("per", "Per dimension, such as member", { value: known?.per, placeholder: "the whole account" }),
       field("where", "Only by a dimension, such as model", { value: key, placeholder: "all events" }),
       shownIf(given("where"), field("is", "With the value", { required: true, value })),
-      shownIf(given("per", "where"), field("if_missing", "Takes without the dimension", { options: MISSING, value: known?.if_missing })),
+      shownIf(given("per", "where"), field("if_missing", "Calls that lack the dimension", { options: MISSING, value: known?.if_missing })),
       shownIf(given("per"), named.fields)),
   ];
   const read = (values) => {

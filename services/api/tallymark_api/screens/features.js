@@ -5,10 +5,10 @@ import { deleteUnused, reaching } from "./definitions.js";
 import { offer, opening } from "./dialogs.js";
 import { PERCENTS, allowanceEditor, capsEditor, nameField, pairsEditor } from "./editors.js";
 import { h, link, table } from "./elements.js";
-import { inUnit, listOf, many, number, scaled } from "./format.js";
+import { inUnit, isCurrency, listOf, many, number, scaled } from "./format.js";
 import { codeOf, fullTitleOf, named, titleOf } from "./names.js";
 import { asking, changing, group, input, live, shownIf } from "./parts.js";
-import { capEntries, capLines, differences, termsOf } from "./terms.js";
+import { capChanges, capLines, differences, termsOf } from "./terms.js";
 
 const DRAWING = ["count", "sum"]; // the aggregations of the metrics that can draw on a feature
 const BY = "by "; // before a dimension, in the choice of a rate
@@ -28,8 +28,11 @@ function pricing({ name, decimals }, highest) {
   return [(rate) => inUnit(scaled(BigInt(rate) * count, decimals), name), per];
 }
 
+const isOneForOne = (rate, { name, decimals = 0 }) => !isCurrency(name) && rate === 10 ** decimals;
+
 function rateInWords(rate, unit) {
   if (!unit) return number(rate);
+  if (isOneForOne(rate, unit)) return "one for one";
   const [priceOf, per] = pricing(unit, rate);
   return `${priceOf(rate)} ${per}`;
 }
@@ -41,7 +44,7 @@ function rateLines(draw, unit) {
   const [lowest, highest] = [Math.min, Math.max].map((pick) => pick(...rates.map(([, rate]) => rate)));
   const [priceOf, per] = pricing(unit, highest);
   const summary = `${titleOf("metric", draw.metric)}: ${lowest < highest ? `${priceOf(lowest)} to ` : ""}${priceOf(highest)} ${per}`;
-  if (!draw.by) return h("div", {}, summary);
+  if (!draw.by) return h("div", {}, `${rates[0][0]}: ${rateInWords(highest, unit)}`);
   return h("details", { class: "rates", "data-key": draw.metric }, h("summary", {}, summary),
     [...Object.entries(draw.rates ?? {}), [`any other ${draw.by}`, draw.otherwise]].map(([value, rate]) => h("small", {}, `${value}: ${priceOf(rate)}`)));
 }
@@ -54,7 +57,6 @@ const settingsOf = ({ unit, ...feature }) => new Map([
   ["Name", feature.name],
   ["Unit", unit && `${unit.name}${unit.decimals ? `, with ${many(unit.decimals, "decimal")} in rates` : ""}`],
   ...feature.draws.flatMap((draw) => ratesOf(draw, fullTitleOf)).map(([name, rate]) => [`Rate of ${name}`, rateInWords(rate, unit)]),
-  ...capEntries(feature, unit?.name),
   ["Alerts", alertsOf({ ...feature, unit })], ["Default allowance", feature.default && termsOf(feature.default, unit?.name)], ["Description", feature.description],
 ].filter(([, words]) => words));
 
@@ -107,7 +109,7 @@ function featureForm(metrics, known) {
       code, name, time_zone: zone, description, draws: draws.map(({ read }) => read(values)).filter(Boolean), default: allowance.read(values), alert_at_percent: listOf(percents).map(Number), alert_below: listOf(below),
       alert_on_pace: Boolean(values.alert_on_pace), caps: [...edited, ...unseen], unit: unitName ? { name: unitName, decimals: Number(decimals) } : undefined,
     };
-    const changes = differences(before && settingsOf(before), settingsOf(feature));
+    const changes = [...differences(before && settingsOf(before), settingsOf(feature)), ...capChanges(before && (before.caps ?? []), feature.caps, unitName)];
     if (before && !changes.length) throw new Error("the form has no changes");
     const [path, plan] = [pathOf("features", code), defaultPlanWith(plans, code)];
     const users = plans.filter((one) => Object.hasOwn(one.features, code)).map((one) => one.name || one.code);

@@ -64,7 +64,7 @@ export async function overview(_, settings) {
   const earlier = before(span, metric.time_zone);
   const choices = first.map(({ code }) => link(["overview"], named("metric", code), { ...span.settings, metric: code }, { class: "chip", "aria-current": code === metric.code && "true" }));
   return ["Overview",
-    h("h1", {}, "Overview", h("small", {}, `Usage in ${note} Compared with ${earlier.name}.`)),
+    h("h1", {}, "Overview", h("small", {}, `Usage in ${note} Compared with ${earlier.name}. These are calendar dates: bills follow each account's billing month.`)),
     spanLinks(span, metric.time_zone, ["overview"], { metric: settings.get("metric") }),
     h("div", { class: "tiles wide" }, first.map((one) => tile(one, span))),
     others.length > 0 && h("p", { class: "row" }, "More metrics:", others.map(({ code }) => metricLink(code, span.settings))),

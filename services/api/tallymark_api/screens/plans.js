@@ -22,7 +22,7 @@ const knownCounts = () => subscriberCounts().catch(ifForbidden(null));
 
 function subscribersOf(plan, counts) {
   const isMixed = Object.keys(counts).some((version) => Number(version) !== plan.version);
-  return [number(totalOf(counts)), plan.default && h("small", {}, "and all accounts without a subscription"),
+  return [plan.default ? ["every account without a subscription", totalOf(counts) > 0 && h("small", {}, `and ${many(totalOf(counts), "subscriber")}`)] : number(totalOf(counts)),
     isMixed && Object.entries(counts).reverse().map(([version, count]) => h("small", {}, `${number(count)} on version ${version}`))];
 }
 
@@ -41,7 +41,7 @@ function comparison(plans, countsOf, unitOf) {
     plans.some((one) => one.term === "year") && ["Term", (one) => wordsOf(TERMS, one.term)],
     plans.some((one) => one.group) && ["Group", (one) => one.group || "–"],
     plans.some((one) => one.stripe_prices.length) && ["Stripe prices", (one) => (one.stripe_prices.length ? one.stripe_prices.map((price) => h("div", { class: "id" }, price)) : "–")],
-    countsOf && !isPack && ["Subscribers", (one) => subscribersOf(one, countsOf(one.code))],
+    countsOf && !isPack && ["Accounts", (one) => subscribersOf(one, countsOf(one.code))],
   ].filter(Boolean);
   const cards = h("div", { class: "plans" }, plans.map((one) => h("article", {},
     h("div", {}, h("h3", {}, link(["plans", one.code], one.name || one.code), " ", one.default && badge("default")),
@@ -91,7 +91,7 @@ async function subscriberList(code, first) {
   } while (cursor && found.length < LISTED);
   const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((one) => [link(["accounts", one.account], one.account), stateOf(one), day(one.started_at, "UTC"),
     [one.plan !== code && `On ${titleOf("plan", one.plan)}.`, scheduleOf(one, "UTC")].filter(Boolean).join(" "), one.version, one.quantity]);
-  return [table([["account", false], ["state", false], ["since (UTC)", false], ["scheduled", false], ["version", true], ["quantity", true]], rows, "No subscribers.", `${code} subscribers`),
+  return [table([["account", false], ["state", false], ["since (UTC)", false], ["scheduled", false], ["version", true], ["quantity", true]], rows, "No subscribers. Accounts without a subscription have the default plan, and are listed under Customers.", `${code} subscribers`),
     cursor && h("p", {}, link(["plans", code], "More subscribers", { cursor }))];
 }
 

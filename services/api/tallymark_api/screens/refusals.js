@@ -35,7 +35,7 @@ function rowsOf({ feature, days, last }, entitlement, caps, zone) {
   const titleOf = (code) => code && (capWith(caps, feature, code)?.name || code);
   const termsOf = (code) => {
     const cap = code && capWith(caps, feature, code);
-    return !code ? `Terms today: ${limitOf(entitlement).toLowerCase()}` : cap ? `Terms today: ${capInWords(cap, unit)}.` : "The cap no longer holds.";
+    return !code ? `The account now has a ${limitOf(entitlement).replace(/^./, (first) => first.toLowerCase())}` : cap ? `The cap now allows ${capInWords(cap, unit)}.` : "The cap no longer holds.";
   };
   const why = (group) => {
     const call = last.find(({ at, cap }) => at === group.last_at && cap === group.cap);
@@ -44,7 +44,7 @@ function rowsOf({ feature, days, last }, entitlement, caps, zone) {
   };
   return {
     days: days.map((one) => [whenOf(one, zone), named("feature", feature), one.count, h("span", {}, why(one), h("small", {}, termsOf(one.cap)))]),
-    calls: last.map((one) => [moment(one.at, time(one.at, zone)), named("feature", feature), one.is_reservation ? "reservation" : "take", amountCell(one.amount, unit),
+    calls: last.map((one) => [moment(one.at, time(one.at, zone)), named("feature", feature), one.is_reservation ? "a reservation" : "usage", amountCell(one.amount, unit),
       reasonOf(one, titleOf(one.cap), unit)]),
   };
 }
@@ -62,6 +62,6 @@ export const refusalSection = (account, features, zone) => live("Refusals", asyn
     table([["when", false], ["feature", false], ["calls", true], ["why", false]], newest("days", (cell) => cell.value), "The days aren't known.", "", { first: FIRST_DAYS }),
     h("p", { class: "row tools soft" }, `${many(refused.reduce((all, one) => all + one.count, 0), "call")} refused since ${since(refused)}. Times are in ${zone}.`),
     h("details", {}, h("summary", {}, "The latest calls, one by one"),
-      table([["time", false], ["feature", false], ["call", false], ["requested", "mixed"], ["why", false]], newest("calls", (cell) => cell.dateTime), "")),
+      table([["time", false], ["feature", false], ["asked for", false], ["amount", "mixed"], ["why", false]], newest("calls", (cell) => cell.dateTime), "")),
   ];
 }, { class: "wide" });

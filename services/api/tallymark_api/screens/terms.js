@@ -3,7 +3,7 @@
 // `unit` is the name of the feature's unit, if it has one. `unitOf` returns that name for a feature's code.
 
 import { dayInWords, endInWords, inUnit, many, number, wordsOf } from "./format.js";
-import { fullTitleOf, isSwitch, titleOf } from "./names.js";
+import { isSwitch, titleOf } from "./names.js";
 
 export const EVERY = [["month", "each month"], ["day", "each day"], ["year", "each year"], ["", "once"]];
 
@@ -33,16 +33,23 @@ export function capInWords({ amount, every, from_first_use: isFromUse, per, amou
 export const capLines = ({ caps = [] }, unit) => caps.map((cap) => `cap ${cap.name || cap.code}: ${capInWords(cap, unit)}`);
 
 /** Returns what a plan includes of a feature that no metric draws on: a switch is on, and seats are a number. */
-const accessOf = ({ amount, per_seat: isPerSeat }, unit) => (amount === null ? "on" : `${inUnit(amount, unit)}${isPerSeat ? " per seat" : ""}`);
+const accessOf = ({ amount, per_seat: isPerSeat }, unit) =>
+  (amount === null ? "on" : isPerSeat && Number(amount) === 1 ? "as many as the seats bought" : `${inUnit(amount, unit)}${isPerSeat ? " per seat" : ""}`);
 
 /** Returns what a plan includes of a feature, and then its conditions and caps. */
 export function allowanceLines(code, allowance, unit) {
   return isSwitch(code) ? [accessOf(allowance, unit)] : [amountOf(allowance, unit), conditionsOf(allowance, unit), ...capLines(allowance, unit)];
 }
 
-/** Returns the caps of a feature or of an allowance in full, by name, for `differences`. */
-export const capEntries = ({ caps = [] }, unit, of = "") =>
-  caps.map((cap) => [`Cap ${cap.code}${of}`, `${cap.name ? `“${cap.name}”, ` : ""}${capInWords(cap, unit, Infinity)}`]);
+/** Returns a line for each cap whose terms or name differ; without `before`, for each cap. `of` names the feature. */
+export function capChanges(before, after, unit, of = "") {
+  return [...new Set([...after, ...before ?? []].map(({ code }) => code))].flatMap((code) => {
+    const [old, fresh] = [before ?? [], after].map((caps) => caps.find((one) => one.code === code));
+    const title = `${fresh?.name || old?.name || code}${of}`;
+    const inWords = (cap) => new Map(cap && [[`Cap ${title}`, capInWords(cap, unit, Infinity)], ...(old && fresh ? [[`Name of the cap ${code}${of}`, cap.name || "none"]] : [])]);
+    return differences(before && inWords(old), inWords(fresh));
+  });
+}
 
 /** Returns all terms of an allowance or a grant, without its caps. */
 export const termsOf = (allowance, unit) => (allowance ? [amountOf(allowance, unit), conditionsOf(allowance, unit)].filter(Boolean).join(", ") : "not included");
@@ -57,13 +64,15 @@ export function differences(before, after, missing = "none") {
   return names.map((name) => `${name}: ${before ? `${before.get(name) ?? missing} → ` : ""}${after.get(name) ?? missing}`);
 }
 
-const byFeature = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).map(([code, one]) =>
-  [fullTitleOf("feature", code), (isSwitch(code) ? accessOf : termsOf)(one, unitOf(code))]));
-const byCap = (allowances, unitOf) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, unitOf(code), ` of ${fullTitleOf("feature", code)}`)));
-
 /** Returns a line for each feature whose allowance differs, and for each cap that does. */
-export const allowanceChanges = (before, after, unitOf) => [
-  ...differences(byFeature(before, unitOf), byFeature(after, unitOf), termsOf(null)), ...differences(byCap(before, unitOf), byCap(after, unitOf))];
+export function allowanceChanges(before, after, unitOf) {
+  return [...new Set([after, before ?? {}].flatMap(Object.keys))].flatMap((code) => {
+    const [old, fresh] = [before ?? {}, after].map((allowances) => (Object.hasOwn(allowances, code) ? allowances[code] : undefined));
+    const [title, unit] = [titleOf("feature", code), unitOf(code)];
+    const inWords = (one) => new Map(one && [[title, (isSwitch(code) ? accessOf : termsOf)(one, unit)]]);
+    return [...differences(before && inWords(old), inWords(fresh), termsOf(null)), ...capChanges(before && (old?.caps ?? []), fresh?.caps ?? [], unit, ` of ${title}`)];
+  });
+}
 
 /** Returns the plan, the version and the quantity of a subscription or of a bill's line. */
 export const planInWords = ({ plan, version, quantity }) => `${titleOf("plan", plan)}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;
