@@ -38,7 +38,7 @@ async def test_support_finds_a_member_and_raises_adds_and_removes_caps(world):
     for words in (
         "116\t0\t784",
         "the 10 of 12 with the most usage",
-        "The cap member was used up, and the call needed 1.",
+        f"The cap member, for {SCRIPT}, was used up, and the call needed 1.",
         f"100% of the cap member for {SCRIPT}",
     ):
         assert words in text
