@@ -122,6 +122,26 @@ def test_a_feature_that_is_newer_than_the_usage(client):
         (5, 7),
     )
     assert (globex.what_if.refused_from, acme.what_if.over) == (day(3, 2), 0)
+    client.metrics.create(MetricSchema(code="mails", agg_type=AggType.SUM))
+    use(client, "hooli", 2, [7, 8], 400, "mails")
+    client.features.create(Feature("mails", [Draw("mails")]))
+    (hooli,) = client.plans.what_if(Plan("free", {"mails": Allowance(500)}, default=True)).accounts
+    assert (hooli.account, hooli.actual.over, hooli.what_if.over, hooli.what_if.over_from) == (
+        "hooli",
+        0,
+        300,
+        day(2, 8),
+    )
+
+
+def test_used_credits_are_worse_and_a_new_year_is_only_begun(client):
+    client.grant("globex", "api", 500, id="payment", starts_at="2027-01-15T00:00:00Z")
+    globex = client.plans.what_if(pro(100)).accounts[1]
+    assert (globex.effect, globex.what_if.over) == ("worse", 0)
+    assert (globex.actual.from_grants, globex.what_if.from_grants) == (0, 200)
+    for count, kinds in ((3, [("refused", 0), ("window", 2)]), (12, [("refused", 0)])):
+        found = client.plans.what_if(pro(9_000, every="year"), months=count)
+        assert [(one.kind, one.accounts) for one in found.unknown] == kinds
 
 
 def test_caps_are_replayed_as_far_as_days_and_dimensions_tell(client):

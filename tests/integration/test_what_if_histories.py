@@ -191,7 +191,7 @@ def test_a_replay_equals_the_bills_of_a_server_that_has_had_the_plan(seed):
             assert {(row.account, row.feature) for row in found.accounts} == {
                 (history.account, one) for one in changed
             }
-            assert {one.kind for one in found.unknown} <= {"refused"}
+            assert {one.kind for one in found.unknown} <= {"refused", "window"}
             for row in found.accounts:
                 assert len(row.actual.months) == history.months + 1
                 check(server, watched, row, row.actual)

@@ -56,6 +56,7 @@ type WhatIfOutcome struct {
 	Months       []WhatIfMonth // the current month last
 	Over         string
 	BeyondLimit  string `json:"beyond_limit"`
+	FromGrants   string `json:"from_grants"` // the usage that grants cover, such as prepaid credits
 	Left         string // now; empty: unlimited
 	OverFrom     string `json:"over_from"`      // the first day with overage, such as "2026-11-20"; empty: none
 	RefusedFrom  string `json:"refused_from"`   // the first day with usage beyond the limit

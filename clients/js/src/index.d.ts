@@ -777,6 +777,8 @@ export interface WhatIfOutcome {
   months: { period: Period; used: Exact; included: Exact; over: Exact; beyondLimit: Exact }[];
   over: Exact;
   beyondLimit: Exact;
+  /** The usage that grants cover, such as prepaid credits. */
+  fromGrants: Exact;
   /** What is left now; null if unlimited. */
   left: Exact | null;
   /** The first day with overage, such as "2026-11-20". */
@@ -815,7 +817,7 @@ export interface WhatIf {
   /** The features whose allowances change. In `rows`, the accounts that are hurt most come first. */
   features: { feature: string; accounts: number; worse: number; better: number; actual: WhatIfTotals; whatIf: WhatIfTotals; rows: WhatIfAccount[] }[];
   /** What the replay can't know. */
-  unknown: { kind: "refused" | "cap" | "months" | "events"; feature: string; cap: string | null; accounts: number; message: string }[];
+  unknown: { kind: "refused" | "cap" | "months" | "events" | "window"; feature: string; cap: string | null; accounts: number; message: string }[];
 }
 
 export interface Plans extends Definitions<Plan, PlanVersion> {

@@ -37,6 +37,7 @@ class WhatIfOutcomeDocument(msgspec.Struct, frozen=True, kw_only=True):
     months: list[WhatIfMonthDocument]
     over: str
     beyond_limit: BeyondLimit
+    from_grants: Annotated[str, Meta(description="The usage that grants cover, such as prepaid credits.")]
     left: Annotated[str | None, Meta(description="What is left now; null: unlimited.")]
     over_from: Annotated[dt.date | None, Meta(description="The first day with overage.")]
     refused_from: Annotated[dt.date | None, Meta(description="The first day with usage beyond the limit.")]
@@ -172,6 +173,7 @@ def _outcome_document(found: WhatIfOutcome, decimals: int | None) -> WhatIfOutco
         months=months,
         over=values.shown(found.over, decimals),
         beyond_limit=values.shown(found.beyond_limit, decimals),
+        from_grants=values.shown(found.from_grants, decimals),
         left=values.shown_amount(found.left, decimals),
         over_from=found.over_from,
         refused_from=found.refused_from,

@@ -35,6 +35,7 @@ class WhatIfOutcome(msgspec.Struct, frozen=True, kw_only=True):
     months: list[WhatIfMonth]  # the current month last
     over: int  # the sum over the months, as the next field
     beyond_limit: int
+    from_grants: int  # the usage that grants cover which no plan gives, such as prepaid credits
     left: int | None  # what is left now, without regard to reservations; None if unlimited
     over_from: dt.date | None  # the first day with overage, in the metric's time zone
     refused_from: dt.date | None  # the first day with usage beyond the limit
@@ -56,7 +57,7 @@ class WhatIfAccount(msgspec.Struct, frozen=True, kw_only=True):
     account_id: int
     account: str  # the account's name, or its number as text
     feature: str
-    effect: WhatIfEffect  # "worse": more is refused, or else more is overage, or else nothing is left now
+    effect: WhatIfEffect  # "worse": more is refused, is overage or uses credits, or nothing is left now
     actual: WhatIfOutcome
     what_if: WhatIfOutcome
     caps: list[WhatIfCap]  # the caps that would have refused
@@ -165,6 +166,7 @@ def _outcome_of(replayed: messages.Replayed) -> WhatIfOutcome:
         months=months,
         over=sum(one.over for one in months),
         beyond_limit=sum(one.beyond_limit for one in months),
+        from_grants=int128.from_bytes(replayed.from_grants),
         left=replayed.left,
         over_from=None if replayed.over_from is None else _date(replayed.over_from),
         refused_from=None if replayed.refused_from is None else _date(replayed.refused_from),
@@ -222,5 +224,6 @@ def _unknown_of(feature: str, kind: GapKind, cap: str, count: int) -> WhatIfUnkn
         "cap": f"The cap {cap} isn't replayed for {accounts}: the kept totals are by day and dimension, and the cap is finer.",
         "months": f"Earlier months of {accounts} aren't replayed: they are deleted, or older than the server's upgrade.",
         "events": f"The replay leaves out {accounts}: the new windows need raw events that were dropped.",
+        "window": f"For {accounts}, the new allowance lasts longer than the replayed months, so it may run out later.",
     }[kind]
     return WhatIfUnknown(kind=kind, feature=feature, cap=cap or None, accounts=count, message=message)

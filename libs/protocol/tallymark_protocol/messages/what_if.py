@@ -8,8 +8,9 @@ from tallymark_protocol.messages.base import Message
 from tallymark_protocol.model import Plan
 
 # What a replay couldn't know of an account: "refused": usage that was refused; "cap": what a cap would have done;
-# "months": months that are deleted, or older than the ledger's usage rows; "events": anything, without the raw events.
-GapKind = Literal["refused", "cap", "months", "events"]
+# "months": months that are deleted, or older than the ledger's usage rows; "events": anything, without the raw events;
+# "window": the rest of a new window that is longer than the replayed months.
+GapKind = Literal["refused", "cap", "months", "events", "window"]
 WhatIfEffect = Literal["worse", "same", "better"]
 
 
@@ -42,6 +43,7 @@ class Replayed(Message, frozen=True, array_like=True, gc=False):
     over_from: int | None  # the first day with overage, counted from 1970-01-01, as the next field
     refused_from: int | None  # the first day with usage beyond the limit
     are_days_exact: bool
+    from_grants: bytes  # the usage that grants have covered which no plan gives, such as credits
 
 
 class CapExcess(Message, frozen=True, array_like=True, gc=False):

@@ -52,6 +52,7 @@ function monthsOver({ months }) {
 function remarks({ actual, what_if: whatIf, caps }, feature, unit) {
   return [
     ...caps.map((one) => `${titleOf("cap", one.cap, feature)} would have refused ${inUnit(one.amount, unit)}, first on ${dateIn(one.refused_from, { dateStyle: "medium" })}.`),
+    Number(whatIf.from_grants) > Number(actual.from_grants) && `It would have used ${inUnit(whatIf.from_grants, unit)} of its credits, not ${inUnit(actual.from_grants, unit)}.`,
     whatIf.over === actual.over && Number(whatIf.left ?? 1) === 0 && Number(actual.left ?? 1) > 0 && "Nothing would be left now.",
   ].filter(Boolean).map((text) => h("small", {}, text));
 }

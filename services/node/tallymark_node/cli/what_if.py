@@ -80,6 +80,10 @@ def _account_text(account: WhatIfAccount, measure: Measure) -> str:
         f"{amount_text(one.amount, measure)} refused by the cap {one.cap} from {one.refused_from}"
         for one in account.caps
     ]
+    if what_if.from_grants > account.actual.from_grants:
+        parts.append(
+            f"{amount_text(what_if.from_grants - account.actual.from_grants, measure)} more of its grants used"
+        )
     if what_if.left == 0:
         parts.append("nothing left now")
     return "; ".join(parts)

@@ -85,7 +85,7 @@ class SubscriptionCalls:
         self._reads = reads
         self._corrections = corrections
         self._latest = LatestCalls()
-        self._what_if = WhatIfCalls(recounts)
+        self._what_if = WhatIfCalls(recounts, reads)
 
     async def answer(self, partition: Partition, asked: StoreSubscriptions) -> Message:
         """Answer a call. Raises as `EntitlementCalls.answer`."""

@@ -188,9 +188,11 @@ class Versions:
         return self._records[place]
 
     def with_default(self, place: int, since_ns: int, record: FeatureRecord) -> Versions:
-        """Return a copy in which a feature has had a record's default allowance from an instant on."""
+        """Return a copy in which a feature has existed, and has had a record's default allowance, from an instant on."""
         found, earlier = copy.copy(self), [one for one in self._records[place] if one[0] < since_ns]
         found._records = {**self._records, place: [*earlier, (since_ns, record)]}
+        if since_ns < (beginning := self.beginnings[place]).append_ns and not beginning.has_opening:
+            found.beginnings = {**self.beginnings, place: beginning._replace(append_ns=since_ns)}
         return found
 
     def allowance_at(self, place: int, time_ns: int) -> FeatureRecord:

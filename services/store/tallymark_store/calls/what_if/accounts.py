@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from operator import attrgetter
 
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.messages import CapExcess, GapKind, Replayed, ReplayedMonth, WhatIfEffect, WhatIfRow
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.deleted_months import first_kept_ns
@@ -80,19 +80,28 @@ class AccountComparison:
         code = self._ledger.features[self._place].feature.code
         if self._partition.refusals.of(self._account, self._place, code).count:
             self.gaps.add(("refused", ""))
+        if self._draft.has_longer_window(self._place, subscription and subscription[1], len(self._months)):
+            self.gaps.add(("window", ""))
         days = AccountDays(costs, self._account, self.times.end_ns)
         both = self._replayed(actual, days), self._replayed(what_if, days)
         return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *both, caps)]
 
     def _actual_outcome(self, what_if: Outcome | None) -> Outcome:
-        """Return what has happened. Without overage that takes no replay: the grants have covered all of the same usage."""
-        if what_if is None or what_if.had_overage or not self._is_within_feature:
+        """Return what has happened. Without overage and grants that takes no replay: plans have covered all of the same usage."""
+        if what_if is None or what_if.had_overage or not self._is_within_feature or self._has_grants():
             found = self._outcome(self._ledger, None, gives_up=True)
             assert found is not None, "nothing is measured"
             return found
         left = self._ledger.standing(self._account, self._place, self._now_ns, self._now_ns).left
         intervals = [Drawn(*one[:3], 0, 0) for one in what_if.intervals]
         return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
+
+    def _has_grants(self) -> bool:
+        grants = self._ledger.tables.grants
+        return any(
+            grants["offset"].item(row) >= 0 and grants["every"].item(row) != EVERY_DEFAULT
+            for row in self._ledger.tables.chain(self._account, self._place)
+        )
 
     def _caps(self, drafted: Ledger, costs: DailyCosts, times: Period, what_if: Outcome) -> list[CapExcess]:
         if not self._draft.has_caps or not what_if.intervals:
@@ -126,14 +135,26 @@ class AccountComparison:
             )
             for amounts in (map(attrgetter(name), intervals) for name in ("over", "beyond_limit"))
         )
-        return Replayed(months, outcome.left, over_from, refused_from, over_from is None or days.are_exact)
+        return Replayed(
+            months,
+            outcome.left,
+            over_from,
+            refused_from,
+            over_from is None or days.are_exact,
+            int128.to_bytes(outcome.from_grants),
+        )
 
 
 def _effect(actual: Outcome, what_if: Outcome, caps: Sequence[CapExcess]) -> WhatIfEffect:
-    """Compare by the usage that is refused, then by the overage, and then by whether anything is left now."""
+    """Compare by the usage that is refused, then by the overage, then by the credits that are used, and then by whether anything is left now."""
     before, after = (
-        (sum(one.beyond_limit for one in intervals), sum(one.over for one in intervals), left == 0)
-        for intervals, left, *_ in (actual, what_if)
+        (
+            sum(one.beyond_limit for one in intervals),
+            sum(one.over for one in intervals),
+            from_grants,
+            left == 0,
+        )
+        for intervals, left, from_grants, *_ in (actual, what_if)
     )
     if caps or after > before:
         return "worse"

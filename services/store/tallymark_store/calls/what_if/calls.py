@@ -13,6 +13,7 @@ from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import GapKind, WhatIfGap, WhatIfPage, WhatIfRow, WhatIfStep
 from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.what_if.accounts import AccountComparison
 from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
@@ -33,8 +34,8 @@ _ACCOUNTS_A_LOAD: Final = 100  # whose files a thread reads at once
 class WhatIfCalls:
     """Replays accounts for one caller at a time, so that many callers delay other requests no more than one does."""
 
-    def __init__(self, recounts: LedgerRecounts) -> None:
-        self._recounts = recounts
+    def __init__(self, recounts: LedgerRecounts, reads: PartitionReads) -> None:
+        self._recounts, self._reads = recounts, reads
         self._lock = asyncio.Lock()
 
     async def answer(
@@ -42,7 +43,7 @@ class WhatIfCalls:
     ) -> WhatIfPage:
         """Replay the accounts from the step's cursor on, for a while. Raises TallymarkError."""
         async with self._lock:
-            return await _Step(self._recounts, partition, step, record, now).run()
+            return await _Step(self._recounts, partition, step, record, now).run(self._reads)
 
 
 class _Step:
@@ -64,13 +65,13 @@ class _Step:
         self._rows: list[WhatIfRow] = []
         self._gaps = Counter[tuple[GapKind, str, str]]()
 
-    async def run(self) -> WhatIfPage:
+    async def run(self, reads: PartitionReads) -> WhatIfPage:
         if not self._ledger.versions.beginnings:
             return WhatIfPage([], [])
         loop = asyncio.get_running_loop()
-        until_s, turn_s = loop.time() + _STEP_S, 0.0
         self._follow_definitions()
-        accounts, cursor = self._accounts(), -1
+        accounts, cursor = await self._accounts(reads), -1
+        until_s, turn_s = loop.time() + _STEP_S, 0.0
         for done, account in enumerate(accounts):
             if done and (
                 done == _ACCOUNTS_A_STEP or len(self._rows) >= _ROWS_A_STEP or loop.time() > until_s
@@ -98,6 +99,7 @@ class _Step:
         plans = len(self._ledger.subscriptions.plans)
         known = self._ledger.versions, plans, judged.schemas.changes, self._partition.fold.schemas.count
         if known != self._known:
+            self._ledger.learn(judged.schemas)
             self._known, self._draft, self._costs = known, Draft(self._ledger, self._step, self._record), {}
 
     def _costs_of(self, place: int) -> DailyCosts:
@@ -106,11 +108,30 @@ class _Step:
             self._costs[place] = DailyCosts(partition.fold, self._ledger, partition.judged.schemas, place)
         return self._costs[place]
 
-    def _accounts(self) -> list[int]:
+    def _times(self) -> Period:
+        """Return a range that has the replayed months of all accounts."""
+        now_ns = self._now()
+        return Period(max(now_ns - (self._step.months + 1) * MONTH_NS_MAX, 0), now_ns + 1)
+
+    async def _accounts(self, reads: PartitionReads) -> list[int]:
         """Return the next accounts that the draft may concern, ascending."""
-        grants = self._ledger.tables.grants
-        with_rows = grants["account"][np.isin(grants["feature"], list(self._draft.defaults))]
-        accounts = np.concatenate([np.array(self._ledger.subscriptions.accounts, np.uint64), with_rows])
+        ledger, partition, times = self._ledger, self._partition, self._times()
+        grants = ledger.tables.grants
+        sources = [
+            np.array(ledger.subscriptions.accounts, np.uint64),
+            grants["account"][np.isin(grants["feature"], list(self._draft.defaults))],
+        ]
+        # The ledger lacks the accounts whose usage is older than the feature.
+        newer = [place for place in self._draft.defaults if ledger.unmeasured_ns(place) > times.start_ns]
+        slots = [slot for place in newer for slot in ledger.usage_slots(partition.judged.schemas, place)]
+        if slots:
+            await self._store.wait_applied(partition)
+            folded = [slot for slot in slots if slot < partition.fold.schemas.count]
+            after = self._step.cursor - 1
+            sources.append(
+                await reads.active_accounts(partition, folded, times.start_ns, times.end_ns, after)
+            )
+        accounts = np.concatenate(sources)
         found: list[int] = sorted_distinct(accounts[accounts >= np.uint64(self._step.cursor)]).tolist()
         return found[: _ACCOUNTS_A_STEP + 1]
 
@@ -123,8 +144,7 @@ class _Step:
 
     async def _load(self, accounts: Sequence[int]) -> None:
         """Have a thread read what some accounts have in files, and let the fold catch up."""
-        partition, now_ns = self._partition, self._now()
-        times = Period(max(now_ns - (self._step.months + 1) * MONTH_NS_MAX, 0), now_ns + 1)
+        partition, times = self._partition, self._times()
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])
         for costs in list(self._costs.values()):

@@ -18,6 +18,7 @@ from tallymark_protocol.messages import WhatIfStep
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.rules.facts import Fact, Migration, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
+from tallymark_store.ledger.rules.terms import YEAR
 from tallymark_store.ledger.subscription_changes import Schedule
 from tallymark_store.ledger.subscriptions import version_of
 
@@ -65,6 +66,17 @@ class Draft:
         had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
         changed = (uid for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid))
         return [place for place in map(ledger.place_of, changed) if place in ledger.versions.beginnings]
+
+    def has_longer_window(self, place: int, phase: Phase | None, months: int) -> bool:
+        """Return whether the draft gives a subscriber, or another account, a new window that outlasts some months."""
+        real = self._ledger.features[place]
+        had, wanted = real.default, self.defaults.get(place, real).default
+        if phase is not None:
+            had = self._ledger.subscriptions.plans[phase.plan, phase.version].allowances.get(real.uid)
+            wanted = self._version.allowances.get(real.uid)
+        if wanted is None or not wanted.amount or (had is not None and had.every == wanted.every):
+            return False
+        return wanted.every is None or (wanted.every == "year" and months <= YEAR)
 
     def ledger_of(self, account: int, place: int, from_ns: int, now_ns: int) -> Ledger:
         """Return the ledger in which an account has had the draft from an instant on. It serves for one feature."""

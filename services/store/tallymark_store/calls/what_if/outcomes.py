@@ -34,9 +34,8 @@ class Outcome(NamedTuple):
 
     intervals: list[Drawn]  # in the order of time
     left: int | None  # at the end; None: unlimited
-    has_default: (
-        bool  # whether no grant has replaced the default allowance for some usage, or does at the end
-    )
+    from_grants: int  # the usage that grants have covered which no plan gives
+    has_default: bool  # whether the default allowance was unreplaced for some usage, or is at the end
     had_overage: bool  # whether the stored rows have overage, which the real grants have left
 
 
@@ -75,6 +74,7 @@ class _OutcomeReplayer(Replayer):
         self._drawn: tuple[int, int, int] | None = (
             None  # the last fields of the interval that is being replayed
         )
+        self._from_grants = 0
         self.spans_change = self._has_default = self._had_overage = False
 
     def run(self, ended: EndedMonths, measured: Sequence[UsageRow] | None) -> Outcome:
@@ -86,7 +86,13 @@ class _OutcomeReplayer(Replayer):
         self._replay(rows).draw_until(end_ns - 1)
         in_force = terms.in_force(end_ns - 1)
         has_default = self._has_default or _leaves_default(in_force)
-        return Outcome(self._intervals, self._left(in_force, end_ns - 1), has_default, self._had_overage)
+        return Outcome(
+            self._intervals,
+            self._left(in_force, end_ns - 1),
+            self._from_grants,
+            has_default,
+            self._had_overage,
+        )
 
     def _left(self, in_force: list[Source], now_ns: int) -> int | None:
         left = 0
@@ -121,6 +127,8 @@ class _OutcomeReplayer(Replayer):
         if time_ns >= self._times.start_ns and cost > 0:
             beyond_limit = self._beyond_limit(sources, time_ns, over) if over else 0
             self._drawn = cost, over, beyond_limit
+            for source, share in self._uses[-1].covered:
+                self._from_grants += share if source.plan is None and source.offset != DEFAULT else 0
             self._has_default |= _leaves_default(sources)
         return over
 
