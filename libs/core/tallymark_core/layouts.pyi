@@ -881,12 +881,17 @@ class RecentCosts:
     WORDS: int
 
 class Balance:
+    AMOUNT: int
     LEFT: int
+    NEXT_AMOUNT: int
+    ROLLOVER_MAX: int
     OVERAGE: int
     OVERAGE_MAX: int
     STARTS_NS: int
     ENDS_NS: int
-    RECURS: int
+    EXPIRES_NS: int
+    EVERY: int
+    KIND: int
     WAS_USED_UP: int
     WORDS: int
 
@@ -894,9 +899,11 @@ class Forecast:
     COST: int
     DAYS: int
     RUNS_OUT_NS: int
-    ROOM: int
-    RESETS_NS: int
     HAS_RUN_OUT: int
+    WANTED: int
+    ALLOWED: int
+    SEARCHED_NS: int
+    STEPS: int
     WORDS: int
 
 class AccountRow:
@@ -917,6 +924,7 @@ class AccountRow:
     USED_UNTIL_NS: int
     HAS_PACE: int
     RUNS_OUT_NS: int
+    DATE_BASIS: int
     HAS_RUN_OUT: int
     OVER_UNTIL_NS: int
     REFUSED_NS: int

@@ -704,7 +704,15 @@ class Signatures:
         /,
     ) -> int: ...
     def estimate(
-        self, recent: Address, balances: Address, count: int, refused_ns: int, now: int, found: Address, /
+        self,
+        recent: Address,
+        balances: Address,
+        count: int,
+        refused_ns: int,
+        now: int,
+        month_end_ns: int,
+        found: Address,
+        /,
     ) -> None: ...
     def read_recent_costs(
         self,

@@ -15,6 +15,7 @@ from tallymark import (
     Feature,
     MetricSchema,
     Plan,
+    Rollover,
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
@@ -26,7 +27,7 @@ MINUTE = dt.timedelta(minutes=1)  # the test clock runs on
 
 def march(day, hour=0):
     """Return a day of March 2027, which begins with a Monday. Day 0 is the last of February."""
-    return dt.datetime(2027, 3, 1, hour, tzinfo=dt.UTC) + dt.timedelta(days=day - 1)
+    return dt.datetime(2027, 3, 1, tzinfo=dt.UTC) + dt.timedelta(days=day - 1, hours=hour)
 
 
 @contextlib.asynccontextmanager
@@ -159,10 +160,67 @@ async def test_credits_run_out_when_they_are_used_up_or_expire(tmp_path):
             ("both", march(18)),
             ("yearly", march(121)),
             ("daily", march(11, 12)),
+            ("renewed", march(66)),
         ):
             assert await runs_out(client, account, instant), account
-        for account in ("renewed", "for-ever"):
-            assert (await estimate(client, account)).runs_out_at is None
+        assert (await estimate(client, "for-ever")).runs_out_at is None
+
+
+async def test_the_pace_is_drawn_through_resets_expiries_and_starts(tmp_path):
+    async with site(tmp_path) as client:
+        await client.advance_clock(to=march(1))
+        for plan in (
+            Plan("bonus", {"api": Allowance(10, "day")}, kind="add_on"),
+            Plan("tiny", {"api": Allowance(100)}),
+            Plan("ample", {"api": Allowance(3_200)}),
+            Plan("daily", {"api": Allowance(120, "day")}),
+            Plan("saving", {"api": Allowance(2_000, rollover=Rollover(5_000))}),
+            Plan("bounded", {"api": Allowance(2_000, limit="soft", max_overage=300)}),
+        ):
+            await client.plans.create(plan)
+        await client.subscribe("short-trial", "hard", trial_days=14)
+        await client.subscribe("long-trial", "hard", trial_days=25)
+        for account, plans, prepaid in (
+            ("with-bonus", ["hard", "bonus"], 0),
+            ("with-overage", ["bounded", "bonus"], 0),
+            ("topped-up", ["hard"], 0),
+            ("prepaid", ["tiny"], 3_350),
+            ("within", ["ample", "bonus"], 50),
+            ("within-a-day", ["daily"], 0),
+            ("downgrading", ["ample"], 400),
+            ("saving", ["saving"], 1_500),
+        ):
+            for plan in plans:
+                await client.subscribe(account, plan)
+            if prepaid:
+                await client.grant(account, "api", prepaid)
+        await client.grant("topped-up", "api", 50, starts_at=march(12))
+        await client.subscribe("downgrading", "tiny", when=march(32))
+        await client.advance_clock(to=march(11))
+        expected = {  # the date and the month's total
+            "short-trial": (None, 1_400),
+            "long-trial": (march(21), 2_000),
+            "with-bonus": (march(23, 7.2), 2_310),
+            "with-overage": (march(23, 7.2), 2_610),
+            "topped-up": (march(21, 12), 2_050),
+            "prepaid": (march(36, 12), 3_100),
+            "within": (None, 3_100),
+            "within-a-day": (None, 3_120),
+            "downgrading": (march(37), 3_100),
+            "saving": (march(56), 3_100),
+        }
+        for account in expected:
+            await use(client, account, 1, [100] * 10)
+        assert await client.take("within-a-day", "calls", 100)
+        for account, (date, total) in expected.items():
+            found = await estimate(client, account)
+            assert found.month_total == total, account
+            assert await runs_out(client, account, date) if date else found.runs_out_at is None, account
+        for day in (22, 24, 36, 37, 38, 55, 57, 1_000):
+            page = await client.customers("api", runs_out_before=march(day, -1))
+            assert {row.account for row in page.rows} == {
+                account for account, (date, _) in expected.items() if date and date < march(day, -1)
+            }
 
 
 async def test_days_on_which_a_limit_has_stopped_the_account_are_left_out(tmp_path):

@@ -97,6 +97,17 @@ async def test_credits_raise_an_alert_two_weeks_ahead_and_again_after_a_top_up(t
         assert (await raised(client))[1:] == [("acme", march(13).date())]
 
 
+async def test_a_daily_allowance_beside_other_grants_neither_hides_nor_repeats_the_alert(tmp_path):
+    async with site(tmp_path) as client:
+        await client.plans.create(Plan("bonus", {"api": Allowance(10, "day")}, kind="add_on"))
+        await client.subscribe("monthly", "pro")
+        await client.grant("prepaid", "api", 1_850)
+        for account in ("monthly", "prepaid"):
+            await client.subscribe(account, "bonus")
+        await use(client, range(1, 11), monthly=100, prepaid=100)
+        assert await raised(client) == [("monthly", march(4).date()), ("prepaid", march(7).date())]
+
+
 async def test_a_long_advance_of_the_clock_misses_no_alert(tmp_path):
     async with site(tmp_path) as client:
         await client.subscribe("acme", "pro")

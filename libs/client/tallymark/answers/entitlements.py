@@ -35,14 +35,12 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
     """What happens if an account goes on at its recent pace. Amounts are stored values, as in `grant`."""
 
     per_day: float  # the average usage on the last complete days
-    # When the active grants will be used up; None if not before the reset, if unlimited, or if they are used up already.
+    # When nothing will be left; None if the grants last, are unlimited, or have run out already.
     runs_out_at: dt.datetime | None
     month_total: int  # the usage, with overage, at which the account's billing month will end
     month_ends_at: dt.datetime
     days: int  # how many days the pace rests on; at most 7
-    has_run_out: bool = (
-        False  # True if nothing is left, or takes are refused with less than a day's usage left
-    )
+    has_run_out: bool = False  # nothing is left, or takes are refused with less than a day's usage left
 
 
 class Entitlement(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,9 @@ enum { BALANCES_MAX = 256 }; /* of an account; Python reads an account that has 
 typedef struct {
     tm_balance all[BALANCES_MAX];
     int64_t count;
+    int64_t changes_ns;     /* when a grant starts, or the default allowance may return */
+    int64_t plan_resets_ns; /* when the first window of a plan ends */
+    bool has_long_window;   /* whether a grant recurs monthly or yearly */
 } balances;
 
 int64_t tm_list_accounts(
@@ -34,6 +37,20 @@ static bool was_used_up(const tm_ledger *ledger, const tm_grant *grant) {
     return annex->past_ns && annex->past_amount > 0 && to_wide(annex->past.used) >= annex->past_amount;
 }
 
+static int64_t every_of(const tm_ledger *ledger, const tm_grant *grant) {
+    int64_t every = is_default(grant) ? ledger->features[grant->feature].rule : grant->every % EVERY_PLAN;
+    return every <= EVERY_YEAR ? every : 0;
+}
+
+/* Keep the window in which the account gets one alert. A daily allowance beside a longer one mustn't repeat the alert. */
+static void add_window(const tm_grant *grant, int64_t every, tm_account_row *found, balances *list) {
+    bool is_long = every > EVERY_DAY;
+    if (!every || (list->has_long_window && !is_long)) return;
+    if (!found->window.end || is_long != list->has_long_window || grant->window_end < found->window.end)
+        found->window = (tm_interval){grant->window_start, grant->window_end};
+    list->has_long_window = is_long;
+}
+
 static void add_running(const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balances *list) {
     int64_t amount = amount_of(ledger, grant), used = clamped(to_wide(grant->present.used));
     bool is_unlimited = amount == UNLIMITED || found->amount == UNLIMITED;
@@ -41,15 +58,22 @@ static void add_running(const tm_ledger *ledger, const tm_grant *grant, tm_accou
     found->used = clamped((wide)found->used + used + to_wide(grant->present.beyond));
     add_balance(found, list,
         (tm_balance){
+            .amount = amount,
+            .next_amount = amount,
             .left = amount == UNLIMITED ? UNLIMITED : max_i64(amount - used, 0),
             .overage = clamped(to_wide(grant->present.beyond)),
             .overage_max = overage_max_of(ledger, grant),
             .starts_ns = max_i64(grant->window_start, grant->starts_ns),
             .ends_ns = min_i64(grant->window_end, grant->expires_ns),
-            .recurs = recurs(grant) || (grant->every & EVERY_PLAN),
+            .expires_ns = grant->expires_ns,
+            .every = every_of(ledger, grant),
+            .kind = grant->every,
             .was_used_up = used && was_used_up(ledger, grant), /* an unused default allowance may have no row */
         });
     found->overage = clamped((wide)found->overage + to_wide(grant->present.beyond));
+    add_window(grant, every_of(ledger, grant), found, list);
+    if (replaces_default(grant)) list->changes_ns = min_i64(list->changes_ns, grant->expires_ns);
+    if (grant->every & EVERY_PLAN) list->plan_resets_ns = min_i64(list->plan_resets_ns, grant->window_end);
 }
 
 /* Return whether a grant's row is out of date only by windows that no event has used. */
@@ -78,6 +102,8 @@ static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, 
     int64_t first = tm_first_grant(ledger, found->account, feature);
     *found = (tm_account_row){.account = found->account, .known = KNOWN_ALL, .refused_ns = found->refused_ns};
     list->count = 0;
+    list->changes_ns = list->plan_resets_ns = TIME_END;
+    list->has_long_window = false;
     const tm_grant *own = NULL;
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
@@ -87,7 +113,7 @@ static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, 
             continue;
         }
         if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns)
-            add_balance(found, list, (tm_balance){.starts_ns = grant->starts_ns, .ends_ns = grant->expires_ns});
+            list->changes_ns = min_i64(list->changes_ns, grant->starts_ns);
         if (now >= grant->starts_ns && !recurs(grant) && grant->amount > 0)
             found->granted = clamped((wide)found->granted + grant->amount);
         if (!is_in_force(grant, now)) continue;
@@ -115,7 +141,6 @@ static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, 
     found->has_room = all.left > 0 || all.overage_max > all.over;
     found->recurring_amount = clamped(all.included);
     found->recurring_used = clamped(all.used);
-    found->window = all.period;
 }
 
 int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
@@ -133,10 +158,14 @@ int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_
         if (read < 0) return -1;
         cells += read;
         tm_forecast forecast;
-        tm_estimate(&recent, list.all, list.count, found->refused_ns, now, &forecast);
+        tm_estimate(&recent, list.all, list.count, found->refused_ns, now, 0, &forecast);
+        cells += forecast.steps;
         found->has_run_out = found->known == KNOWN_ALL && forecast.days > 0 && forecast.has_run_out;
         found->has_pace = forecast.days > 0;
-        found->runs_out_ns = found->known == KNOWN_ALL ? forecast.runs_out_ns : 0;
+        if (found->known != KNOWN_ALL) continue;
+        found->runs_out_ns = forecast.runs_out_ns;
+        if (forecast.searched_ns > list.plan_resets_ns) found->date_basis = DATE_OF_STEADY_PLANS;
+        if (forecast.searched_ns > list.changes_ns) found->date_basis = DATE_UNKNOWN;
     }
     return done;
 }

@@ -1,9 +1,9 @@
 /* An account's recent pace, and when its grants run out at that pace (ADR 57).
  *
- * `tm_estimate` is the rule, and is pure. The other functions gather its arguments from day cells and from the ledger.
+ * `tm_estimate` is the rule, together with `run_out.c`. The other functions gather its arguments from day cells and from the ledger.
  */
 #include "calendar.h"
-#include "ledger.h"
+#include "run_out.h"
 #include "units.h"
 
 enum {
@@ -11,11 +11,7 @@ enum {
     ACTIVE_DAYS_MIN = 3, /* of the recent days; fewer days with usage are too little to go by */
     BREAK_DAYS_MIN = 3,  /* longer than a weekend */
     OUTLIER_FACTOR = 3,
-    DAYS_AHEAD_MAX = 3650,
 };
-
-#define ONE_SECOND_NS 1000000000ll
-#define ONE_DAY_SECONDS 86400ll
 
 /* ---------------------------------------------------------------- the rule */
 
@@ -24,19 +20,16 @@ typedef struct {
     wide left;         /* ENDLESS */
     wide overage_room; /* what soft limits still allow; ENDLESS */
     int64_t began_ns;  /* when the latest grant or window began; 0: nothing is in force */
-    int64_t resets_ns;
-    bool was_used_up; /* some grant, in this window or the one before */
+    bool was_used_up;  /* some grant, in this window or the one before */
+    bool is_not_taken; /* overage beyond the maximum shows that no limit stops the account's usage */
+    bool is_replaced;  /* the default allowance */
 } summary;
 
 static summary summary_of(const tm_balance *balances, int64_t count, int64_t now) {
-    summary found = {.resets_ns = TIME_END};
+    summary found = {.is_replaced = is_default_replaced(balances, count, now)};
     bool is_unlimited = false, has_endless_overage = false;
     for (const tm_balance *one = balances; one < balances + count; one++) {
-        if (one->starts_ns > now) {
-            found.resets_ns = min_i64(found.resets_ns, one->starts_ns);
-            continue;
-        }
-        if (one->recurs) found.resets_ns = min_i64(found.resets_ns, one->ends_ns);
+        if (!is_usable(one, now, found.is_replaced)) continue;
         found.began_ns = max_i64(found.began_ns, one->starts_ns);
         found.left += one->left;
         found.was_used_up |= one->was_used_up || one->left == 0;
@@ -45,8 +38,8 @@ static summary summary_of(const tm_balance *balances, int64_t count, int64_t now
         has_endless_overage |= one->overage_max == UNLIMITED;
     }
     if (is_unlimited) found.left = ENDLESS;
-    /* Overage beyond the maximum shows that the account's usage isn't taken, so no limit stops it. */
-    if (has_endless_overage || found.overage_room < 0) found.overage_room = ENDLESS;
+    found.is_not_taken = !has_endless_overage && found.overage_room < 0;
+    if (has_endless_overage || found.is_not_taken) found.overage_room = ENDLESS;
     return found;
 }
 
@@ -69,10 +62,9 @@ static bool is_stopped(const tm_recent_costs *recent, summary all, int64_t refus
 
 /* Return the days on which a limit had stopped the account, until a reset, a top-up or another plan. */
 static tm_interval earlier_stop(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
-    int64_t day_ns = ONE_DAY_SECONDS * ONE_SECOND_NS;
-    int64_t day_before = (max_i64(recent->today_ns - all.began_ns, 0) + day_ns - 1) / day_ns;
+    int64_t day_before = (max_i64(recent->today_ns - all.began_ns, 0) + ONE_DAY_NS - 1) / ONE_DAY_NS;
     tm_interval run = idle_days(recent->costs, day_before);
-    bool has_resumed = run.start > 0, was_refused = refused_ns >= recent->today_ns - (run.end + 1) * day_ns;
+    bool has_resumed = run.start > 0, was_refused = refused_ns >= recent->today_ns - (run.end + 1) * ONE_DAY_NS;
     bool was_stopped = was_refused || (all.was_used_up && all.overage_room < ENDLESS);
     return has_resumed && was_stopped && run.end - run.start >= BREAK_DAYS_MIN ? run : (tm_interval){0, 0};
 }
@@ -98,36 +90,20 @@ static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_for
     found->cost = clamped(cost);
 }
 
-/* Return when the last of the balances is used up or expires. Usage draws first on what ends first. */
-static wide end_of_balances(const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
-    wide time = now - now % ONE_SECOND_NS;
-    for (int64_t done_ns = now; done_ns < TIME_END;) {
-        int64_t ends_ns = TIME_END;
-        for (const tm_balance *one = balances; one < balances + count; one++)
-            if (one->ends_ns > done_ns) ends_ns = min_i64(ends_ns, one->ends_ns);
-        wide left = 0;
-        for (const tm_balance *one = balances; one < balances + count; one++)
-            if (one->ends_ns == ends_ns && one->starts_ns <= now) left += one->left;
-        if (left > 0) time += (wide)clamped(left) * pace->days * ONE_DAY_SECONDS / pace->cost * ONE_SECOND_NS;
-        if (time > ends_ns) time = ends_ns;
-        done_ns = ends_ns;
-    }
-    return time;
-}
-
-void tm_estimate(const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t refused_ns,
-    int64_t now, tm_forecast *found) {
+void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count, int64_t refused_ns, int64_t now,
+    int64_t month_end_ns, tm_forecast *found) {
     summary all = summary_of(balances, count, now);
-    *found = (tm_forecast){.room = UNLIMITED, .resets_ns = all.resets_ns};
-    if (all.left < ENDLESS && all.overage_room < ENDLESS) found->room = clamped(all.left + all.overage_room);
     bool has_stopped = is_stopped(recent, all, refused_ns);
-    if (has_stopped) found->room = 0;
-    found->has_run_out = has_stopped || (all.began_ns && all.left == 0);
+    *found = (tm_forecast){.has_run_out = has_stopped || (all.began_ns && all.left == 0)};
     find_pace(recent, has_stopped ? idle_days(recent->costs, 0) : earlier_stop(recent, all, refused_ns), found);
-    if (!found->cost || found->has_run_out || all.left == 0 || all.left >= ENDLESS) return;
-    wide end = end_of_balances(balances, count, now, found);
-    if (end < all.resets_ns && end - now <= (wide)DAYS_AHEAD_MAX * ONE_DAY_SECONDS * ONE_SECOND_NS)
-        found->runs_out_ns = (int64_t)end;
+    if (!found->cost) return;
+    for (tm_balance *one = balances; has_stopped && one < balances + count; one++) {
+        if (!is_usable(one, now, all.is_replaced)) continue;
+        one->left = 0; /* the remainder is too small for the account's takes */
+        one->overage = one->overage_max;
+    }
+    draw_pace(balances, count, now, month_end_ns, !found->has_run_out && all.left > 0 && all.left < ENDLESS, found);
+    if (all.is_not_taken) found->allowed = found->wanted;
 }
 
 /* ---------------------------------------------------------------- recent costs */

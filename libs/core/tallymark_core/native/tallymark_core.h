@@ -1537,7 +1537,7 @@ TM_LONG int64_t tm_scan_periods(
 /* Add up the digests of all cells, set entries, thresholds and alert records. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
 
-/* ---------------------------------------------------------------- estimates: estimates.c, account_rows.c */
+/* ---------------------------------------------------------------- estimates: estimates.c, run_out.c, account_rows.c */
 
 #define RECENT_DAYS 14
 
@@ -1554,25 +1554,35 @@ typedef struct {
     int64_t costs[RECENT_DAYS]; /* yesterday's comes first */
 } tm_recent_costs;
 
-/* A grant or a default allowance that is in force, in its window; or a grant that will start. */
+/* A grant or a default allowance in its running window; a grant that will start, in its first window. */
 typedef struct {
-    int64_t left; /* UNLIMITED */
+    int64_t amount; /* of the window; UNLIMITED, as the next three fields */
+    int64_t left;
+    int64_t next_amount;  /* of each later window */
+    int64_t rollover_max; /* how much a window may leave to the next one */
     int64_t overage;
     int64_t overage_max;
     int64_t starts_ns;   /* the later of the starts of the grant and the window */
     int64_t ends_ns;     /* the earlier of their ends */
-    int64_t recurs;      /* whether another amount may follow that end: the next window's, or the next plan's */
+    int64_t expires_ns;  /* of the grant */
+    int64_t every;       /* 0, EVERY_DAY, EVERY_MONTH or EVERY_YEAR */
+    int64_t kind;        /* `every` of the grant's row */
     int64_t was_used_up; /* in the window before */
 } tm_balance;
 
 typedef struct {
     int64_t cost;        /* of the days on which the pace rests */
     int64_t days;        /* 0: there is too little to go by */
-    int64_t runs_out_ns; /* 0: not before `resets_ns`, or the grants have run out already */
-    int64_t room;        /* how much more the limits allow until `resets_ns`; UNLIMITED */
-    int64_t resets_ns;   /* when a window or a plan ends, or another grant starts; TIME_END: never */
+    int64_t runs_out_ns; /* 0: there is no date, or the grants have run out already */
     int64_t has_run_out; /* nothing is left, or too little for the account's takes */
+    int64_t wanted;      /* at the pace, until the month's end */
+    int64_t allowed;     /* of that, by the limits */
+    int64_t searched_ns; /* no grant or window that begins at this instant or later changes the date */
+    int64_t steps;       /* a measure of the work */
 } tm_forecast;
+
+/* What a row's run-out date rests on. Rows know neither a plan's later amounts nor grants that aren't in force. */
+enum { DATE_OF_ROWS, DATE_OF_STEADY_PLANS, DATE_UNKNOWN };
 
 /* Which figures of an account its rows tell. With KNOWN_USAGE a window is over, and only `used` and `overage` hold. */
 enum { KNOWN_NOTHING, KNOWN_USAGE, KNOWN_ALL };
@@ -1588,12 +1598,13 @@ typedef struct {
     int64_t has_room;         /* whether a take may be allowed */
     int64_t recurring_amount; /* of the recurring grants, as the next two fields */
     int64_t recurring_used;
-    tm_interval window;     /* that ends first; empty: no grant recurs */
+    tm_interval window;     /* that ends first, but a day only if all are days; empty: no grant recurs */
     int64_t granted;        /* by all one-time grants that have started; a top-up raises it */
     int64_t has_own_grants; /* whether a grant in force follows from no plan */
     int64_t used_until_ns;  /* the end of the last month with usage; holds whatever `known` is, as the next field */
     int64_t has_pace;
     int64_t runs_out_ns; /* as in `tm_forecast` */
+    int64_t date_basis;
     int64_t has_run_out;
     int64_t over_until_ns; /* as `used_until_ns`, of overage */
     int64_t refused_ns;    /* the caller gives it, as for `tm_estimate` */
@@ -1609,9 +1620,9 @@ TM_LONG int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, c
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature, int64_t now,
     tm_account_row *rows, int64_t count, int64_t cells_max);
 /* Find an account's pace, and when its balances run out at that pace. `refused_ns` is the time of its last take that
- * was refused because too little was left; 0: none. */
-TM_DIRECT void tm_estimate(const tm_recent_costs *recent, const tm_balance *balances, int64_t count, int64_t refused_ns,
-    int64_t now, tm_forecast *found);
+ * was refused because too little was left; 0: none. `month_end_ns` may be 0. The balances are changed. */
+TM_DIRECT void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count, int64_t refused_ns,
+    int64_t now, int64_t month_end_ns, tm_forecast *found);
 /* Write an account's recent costs, from memory and files. Return the number of cells that were read, -1 for damage. */
 TM_DIRECT int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account, int64_t now,

@@ -37,7 +37,7 @@ class PaceEstimate(Message, frozen=True):
 
     cost: int  # of the days on which the pace rests
     days: int
-    runs_out_ns: int  # 0: not before the reset, or the grants have run out already
+    runs_out_ns: int  # 0: the grants last, or have run out already
     month_total: int  # the usage at the end of the account's month, with overage
     month_end_ns: int
     has_run_out: bool  # nothing is left, or too little for the account's takes

@@ -28,7 +28,7 @@ class EstimateDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     per_day: Annotated[str, Meta(description="The average usage on the last complete days.")]
     runs_out_at: Annotated[
-        str | None, Meta(description="Null: not before the reset, unlimited, or used up already.")
+        str | None, Meta(description="Null: the grants last, are unlimited, or have run out already.")
     ]
     month_total: Annotated[
         str, Meta(description="The usage, with overage, at which the account's billing month will end.")

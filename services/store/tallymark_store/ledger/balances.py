@@ -29,6 +29,7 @@ class Balance(NamedTuple):
     overage_max: int = 0  # 0: the limit is hard; UNLIMITED
     past: Window | None = None
     carried: int = 0  # the part of the amount that earlier months have left
+    granted: int = 0  # the amount by the terms, which is less than `amount` where it was lowered below `used`
 
 
 # What an event can draw on, as bits. Two events compete for room where their reaches have a bit in common.
@@ -61,6 +62,7 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
             continue
         (period, amount, used, beyond, plan), past = windows.latest(grant, now_ns)
         overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
+        granted = amount
         if amount != UNLIMITED:
             amount = max(
                 amount, min(used, limits.VALUE_MAX)
@@ -78,6 +80,7 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
                 windows.default.overage_max if is_default else overage_max,
                 past,
                 0 if plan is None else sum(one for _, one in plan.carried),
+                granted,
             )
         )
     return found

@@ -19,11 +19,12 @@ _NOTICE_NS: Final = 14 * DAY_NS
 
 
 def is_due(notes: Notes, place: int, alert: PaceAlert, now_ns: int) -> bool:
-    """Return whether an alert is the first of its window; without a recurring grant, the first since a top-up."""
-    if not alert.end_ns and alert.runs_out_ns > now_ns + _NOTICE_NS:
+    """Return whether an alert is the first of its window; for a date beyond the window, the first since a top-up."""
+    is_in_window = alert.runs_out_ns < alert.end_ns
+    if not is_in_window and alert.runs_out_ns > now_ns + _NOTICE_NS:
         return False
     return all(
-        last.time_ns < alert.start_ns if alert.end_ns else last.granted < alert.granted
+        last.time_ns < alert.start_ns if is_in_window else last.granted < alert.granted
         for last in notes.of(alert.account, place, PaceAlerted)
     )
 

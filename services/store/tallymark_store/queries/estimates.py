@@ -6,6 +6,7 @@ cells, and the balances from the ledger.
 
 from __future__ import annotations
 
+import ctypes
 import struct
 from itertools import repeat
 from typing import Final
@@ -16,7 +17,7 @@ from tallymark_core import layouts
 from tallymark_core.library import Found, core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY_PLAN, UNLIMITED
+from tallymark_protocol.definitions.features import EVERY, EVERY_DEFAULT, EVERY_PLAN, UNLIMITED
 from tallymark_protocol.messages import PaceEstimate
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS
@@ -24,6 +25,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.wanted_units import WantedUnits, units_between
 from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.balances import Balance
+from tallymark_store.ledger.rules.plan_grants import PlanGrant, included_by
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts
 
@@ -35,6 +37,8 @@ _CELLS_MAX: Final = 512
 _REMEMBERED_NS: Final = 10 * SECOND_NS
 _CELLS_A_TURN: Final = 20_000  # about a millisecond of the loop's time
 _REMEMBERED_MAX: Final = 4_096  # accounts
+_DATES_A_TURN: Final = 16  # that Python works out, where the rows don't tell them
+_DATE_OF_STEADY_PLANS: Final = 1  # as in the core
 
 
 class Estimator:
@@ -85,7 +89,7 @@ class Estimator:
         )
 
     def rows(self, accounts: Accounts, now_ns: int, *, with_pace: bool) -> Ints:
-        """Return a `layouts.AccountRow` for each account; only for the first ones, if these have many cells.
+        """Return a `layouts.AccountRow` for each account; only for the first ones, if these are much work.
 
         Raises:
             DamagedError: a file of spilled cells is damaged.
@@ -104,7 +108,55 @@ class Estimator:
         )
         if count < 0:
             raise fold.state.spilled.damaged(-1)
-        return rows[:count]
+        return self._with_dates(rows[:count], now_ns)
+
+    def _with_dates(self, rows: Ints, now_ns: int) -> Ints:
+        """Correct the run-out dates that rest on more than the ledger's rows. Return the rows that are done."""
+        ledger, bases, done = self._partition.judged.ledger, rows[:, layouts.AccountRow.DATE_BASIS], 0
+        for at in np.flatnonzero(bases).tolist():
+            account = int(rows[at, layouts.AccountRow.ACCOUNT]) & limits.ACCOUNT_ID_MAX
+            if bases[at] == _DATE_OF_STEADY_PLANS and self._has_steady_plans(account, now_ns):
+                continue
+            if done == _DATES_A_TURN:
+                return rows[:at]
+            self._forecast_of(account, ledger.balances(account, self.place, now_ns), now_ns, 0)
+            rows[at, layouts.AccountRow.RUNS_OUT_NS] = self._forecast.words[layouts.Forecast.RUNS_OUT_NS]
+            done += 1
+        return rows
+
+    def _has_steady_plans(self, account: int, now_ns: int) -> bool:
+        """Return whether each later window of an account's plans has the amount of the running window."""
+        ledger = self._partition.judged.ledger
+        uid, subscriptions = ledger.features[self.place].uid, ledger.subscriptions
+        for timeline in subscriptions.of(account).values():
+            for phase in timeline:
+                included = included_by(phase, subscriptions.plans, uid)
+                if phase.start_ns > now_ns or (included and included.rollover):
+                    return False
+            if timeline and uid in timeline[-1].prorated:
+                return False
+        return True
+
+    def _forecast_of(self, account: int, balances: list[Balance], now_ns: int, month_end_ns: int) -> None:
+        """Have the core write an account's `layouts.Forecast`."""
+        ledger = self._partition.judged.ledger
+        plans = {} if self._has_steady_plans(account, now_ns) else ledger.plan_grants(account, self.place)
+        default = ledger.features[self.place].default
+        default_every = EVERY.index(default.every) + 1 if default and default.every else 0
+        packed = [
+            _packed(one, plans.get(one.offset), default_every)
+            for one in balances
+            if max(now_ns, one.starts_ns) < one.expires_ns
+        ]
+        core.estimate(
+            self._recent_costs(account, now_ns),
+            ctypes.addressof(changed := ctypes.create_string_buffer(b"".join(packed))),
+            len(changed) // _BALANCE.size,
+            self._partition.refusals.last_short_ns(account, self.place),
+            now_ns,
+            month_end_ns,
+            self._forecast.address,
+        )
 
     def estimate(
         self, account: int, balances: list[Balance], in_force: list[Balance], now_ns: int
@@ -112,19 +164,13 @@ class Estimator:
         """Return an account's estimate; None while there is too little to go by. Raises DamagedError."""
         if not self._sources[1]:
             return None
-        coming = [one for one in balances if now_ns < one.starts_ns < one.expires_ns]
-        packed = b"".join(map(_packed, in_force + coming))
-        recent = self._recent_costs(account, now_ns)
-        refused_ns = self._partition.refusals.last_short_ns(account, self.place)
-        core.estimate(recent, packed, len(in_force) + len(coming), refused_ns, now_ns, self._forecast.address)
-        cost, days, runs_out_ns, room, resets_ns, has_run_out = self._forecast.words
+        end_ns, included, over = self._month(account, now_ns)
+        self._forecast_of(account, balances, now_ns, end_ns)
+        cost, days, runs_out_ns, has_run_out, wanted, allowed, _, _ = self._forecast.words
         if not days:
             return None
-        end_ns, included, over = self._month(account, now_ns)
-        more = (cost * (end_ns - now_ns) + days * DAY_NS // 2) // (days * DAY_NS)
         is_only_metered = over and not in_force  # no take is allowed, so the usage isn't taken
-        if room != UNLIMITED and resets_ns >= end_ns and not is_only_metered:
-            more = min(more, room)
+        more = wanted if is_only_metered else allowed
         return PaceEstimate(
             cost, days, runs_out_ns, min(included + over + more, limits.VALUE_MAX), end_ns, bool(has_run_out)
         )
@@ -163,15 +209,26 @@ class Estimator:
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
 
 
-def _packed(balance: Balance) -> bytes:
-    """Return a balance as the core's `tm_balance`."""
-    amount, window, every, past = balance.amount, balance.window, balance.every, balance.past
+def _packed(balance: Balance, plan: PlanGrant | None, default_every: int) -> bytes:
+    """Return a balance as the core's `tm_balance`. Without `plan`, later windows have the running window's amount."""
+    amount, window, past = balance.amount, balance.window, balance.past
+    every = default_every if balance.every == EVERY_DEFAULT else balance.every % EVERY_PLAN
+    next_amount, rollover_max = balance.granted, 0
+    if plan is not None:
+        next_amount = plan.step_at(window.end_ns)[2].amount
+        if (rollover := plan.step_at(window.end_ns - 1)[2].rollover) is not None:
+            rollover_max = UNLIMITED if rollover.max is None else min(rollover.max, limits.VALUE_MAX)
     return _BALANCE.pack(
+        amount,
         UNLIMITED if amount == UNLIMITED else max(amount - balance.used, 0),
+        next_amount,
+        rollover_max,
         min(balance.beyond, limits.VALUE_MAX),
         balance.overage_max,
         max(window.start_ns, balance.starts_ns),
         min(window.end_ns, balance.expires_ns),
-        window.end_ns < TIME_END_NS or bool(every & EVERY_PLAN),
+        balance.expires_ns,
+        every if every <= len(EVERY) else 0,
+        balance.every,
         balance.used > 0 and past is not None and 0 < past.amount <= past.used,
     )
