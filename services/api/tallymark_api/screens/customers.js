@@ -2,7 +2,7 @@
 
 import { allFeatures, allMetrics, allPlans, ask, namesLike } from "./api.js";
 import { address, h, link, options, share, table } from "./elements.js";
-import { FILTERS, customerFields, customerPage } from "./standings.js";
+import { FILTERS, customerFields, customerPage } from "./customerlist.js";
 import { change, difference, many, number } from "./format.js";
 import { choicesOf, titleOf } from "./names.js";
 import { live } from "./parts.js";
