@@ -1,6 +1,7 @@
 """`<tallymark-usage>` in Chromium, inside pages of another site. The snippets are those of the manual."""
 
 import asyncio
+import datetime as dt
 import json
 import os
 import re
@@ -115,6 +116,21 @@ async def test_a_plain_page_with_a_strict_policy_speaks_the_customers_language(w
     assert not lacking(
         await shown(page, "Team"), "5 Plätze", "Guthaben Resets 10. Apr. 6.500 von 10.000 Punkte verbraucht"
     )
+
+
+async def test_a_remainder_that_no_take_fits_shows_as_a_reached_limit(world):
+    client, page, site, base = world
+    await client.metrics.create(MetricSchema(code="pages", agg_type=AggType.SUM))
+    await client.features.create(Feature("printing", [Draw("pages")], name="Printing"))
+    await client.grant("printer", "printing", 500, starts_at=NOW - dt.timedelta(days=9))
+    await client.ingest([Event("printer", "pages", 90, NOW - dt.timedelta(days=day)) for day in range(1, 6)])
+    assert not await client.take("printer", "pages", 90)
+    assert (await client.refusals("printer", "printing")).count == 1  # waits until the refusal is folded
+    token = await client.keys.token("printer")
+    await site.show(page, with_script(base, snippet(GUIDE, "html").splitlines()[1], token))
+    text = await shown(page, "Printing")
+    assert not lacking(text, "Printing Limit reached", "50 left")
+    assert "Estimate" not in text
 
 
 async def react_app(folder):

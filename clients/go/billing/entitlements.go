@@ -30,7 +30,8 @@ type Entitlement struct {
 // Estimate is what happens if an account goes on at its recent pace.
 type Estimate struct {
 	PerDay      string    `json:"per_day"`     // the average usage on the last complete days
-	RunsOutAt   time.Time `json:"runs_out_at"` // zero: not before the reset, unlimited, or used up already
+	RunsOutAt   time.Time `json:"runs_out_at"` // zero: the grants last, are unlimited, or have run out already
+	HasRunOut   bool      `json:"has_run_out"` // nothing is left, or takes are refused with less than a day's usage left
 	MonthTotal  string    `json:"month_total"` // the usage, with overage, at which the billing month will end
 	MonthEndsAt time.Time `json:"month_ends_at"`
 	Days        int       // on which the pace rests

@@ -207,7 +207,7 @@ func TestAReplayAndAnEstimateSayWhatWouldHappen(t *testing.T) {
 	entitlements, err := client.Entitlements(ctx, account)
 	must(t, err)
 	found := entitlements["go_print"]
-	equal(t, []any{found.Name, found.TotalUsed, found.Estimate.PerDay, found.Estimate.RunsOutAt.After(now)}, []any{"Printing", "900", "100", true})
+	equal(t, []any{found.Name, found.TotalUsed, found.Estimate.PerDay, found.Estimate.RunsOutAt.After(now), found.Estimate.HasRunOut}, []any{"Printing", "900", "100", true, false})
 
 	plan.Features["go_print"] = billing.Allowance{Amount: "500", Every: billing.Once}
 	replay, err := client.Plans.WhatIf(ctx, billing.WhatIfRequest{Plan: plan})

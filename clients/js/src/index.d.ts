@@ -314,8 +314,10 @@ export interface Entitlement {
 export interface Estimate {
   /** The average usage on the last complete days. */
   perDay: Exact;
-  /** When the active grants will be used up; null if not before the reset, if unlimited, or if they are used up already. */
+  /** When nothing will be left; null if the grants last, are unlimited, or have run out already. */
   runsOutAt: string | null;
+  /** Nothing is left, or takes are refused with less than a day's usage left. */
+  hasRunOut: boolean;
   /** The usage, with overage, at which the account's billing month will end. */
   monthTotal: Exact;
   monthEndsAt: string;

@@ -382,7 +382,7 @@ test("a replay and an estimate say what would happen", async () => {
   await admin.subscribe("steady", "printer", { when: daysAgo(20) });
   await admin.ingest([...Array(9).keys()].map((day) => ({ account: "steady", metric, value: 100, time: daysAgo(day) })));
   const { totalUsed, estimate } = await admin.entitlement("steady", "printing");
-  assert.deepEqual([totalUsed, estimate.perDay], ["900", "100"]);
+  assert.deepEqual([totalUsed, estimate.perDay, estimate.hasRunOut], ["900", "100", false]);
   const [{ worse, rows: [row] }] = (await admin.plans.whatIf(allowing(500), { months: 2 })).features;
   assert.deepEqual([worse, row.account, row.actual.left, row.whatIf.beyondLimit], [1, "steady", "100", "400"]);
   await assert.rejects(admin.plans.whatIf(allowing(500), { weeks: 2 }), { code: "invalid_argument" });

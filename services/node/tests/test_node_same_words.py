@@ -85,3 +85,10 @@ async def test_the_command_marks_estimates(tmp_path):
         estimate = json.loads(await command("entitlement", "acme", "api", "--json"))["estimate"]
         (alert,) = json.loads(await command("alerts", "acme", "--json"))
         assert (estimate["runs_out_at"][:10], alert["runs_out_at"][:10]) == ("2027-03-21",) * 2
+        assert estimate["has_run_out"] is False
+        assert await client.take("acme", "calls", 1_000)
+        assert not await client.take("acme", "calls", 90)
+        assert (await client.refusals("acme", "api")).count == 1  # waits until the refusal is folded
+        assert "has run out" in await command("entitlement", "acme", "api")
+        assert "has run out" in await command("entitlement", "acme")
+        assert json.loads(await command("entitlement", "acme", "api", "--json"))["estimate"]["has_run_out"]

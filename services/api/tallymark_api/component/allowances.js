@@ -79,8 +79,12 @@ function capOf(words, unit, state) {
     count > values.length && facts(words.say("capMore", { count: count - values.length })));
 }
 
-function estimateOf(words, { estimate, unit, allowed }, zone) {
-  if (!estimate || !allowed) return null;
+/** Returns whether a limit stops the account. A hard limit may do so with a remainder that is too small to use. */
+const isStopped = ({ allowed, limit, estimate }) => !allowed || (limit === "hard" && Boolean(estimate?.has_run_out));
+
+function estimateOf(words, entitlement, zone) {
+  const { estimate, unit } = entitlement;
+  if (!estimate || isStopped(entitlement)) return null;
   const { runs_out_at: runsOut, month_total: total, month_ends_at: monthEnd } = estimate;
   const text = runsOut
     ? words.say("runsOut", { date: words.date(runsOut, zone) })
@@ -101,7 +105,7 @@ function allowanceOf(words, { entitlement, caps, time_zone: zone }) {
   const rest = amount === null ? words.say("unlimited") : isMissing ? words.say("notIncluded") : isLimited && words.say("left", { amount: words.bare(left, unit) });
   return h("div", { class: "row allowance" },
     h("div", {},
-      h("h2", { class: "title" }, words.name("feature", feature), !allowed && !isMissing && badge(words.say("limitReached"), "bad")),
+      h("h2", { class: "title" }, words.name("feature", feature), isStopped(entitlement) && !isMissing && badge(words.say("limitReached"), "bad")),
       facts(reset && words.say("resets", { date: words.moment(reset, words.date(reset, zone)) }))),
     h("div", {},
       h("p", { class: "split" }, h("strong", {}, figure),

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient, Entitlement, Estimate
     from tallymark_protocol.periods.zones import ZoneTable
 
+_HAS_RUN_OUT: Final = "has run out"
 _ROUNDED_FROM: Final = 10  # a lower pace of whole units has two significant digits
 
 
@@ -121,6 +122,8 @@ def _estimate_facts(estimate: Estimate, measure: Measure, zone: ZoneTable | None
         per_day = f"{estimate.per_day:.2g}"
     month_end = output.span_ends(0, to_ns(estimate.month_ends_at), zone)[1]
     facts = [("pace", f"{per_day} a day in the last {many(estimate.days, 'day')}")]
+    if estimate.has_run_out:
+        facts.append(("runs out", _HAS_RUN_OUT))
     if estimate.runs_out_at is not None:
         facts.append(("runs out", f"about {output.day(to_ns(estimate.runs_out_at), zone)} (estimate)"))
     return [
@@ -136,6 +139,7 @@ def _estimate_json(estimate: Estimate) -> dict[str, Any]:
     return {
         "per_day": estimate.per_day,
         "runs_out_at": None if estimate.runs_out_at is None else output.iso(to_ns(estimate.runs_out_at)),
+        "has_run_out": estimate.has_run_out,
         **output.exact(month_total=estimate.month_total),
         "month_ends_at": output.iso(to_ns(estimate.month_ends_at)),
         "days": estimate.days,
@@ -170,6 +174,9 @@ async def _show_all(options: Options, account: int | str) -> None:
             code: f"about {output.day(to_ns(one.estimate.runs_out_at), await _zone(client, account, code))}"
             for code, one in found.items()
             if one.estimate is not None and one.estimate.runs_out_at is not None
+        }
+        runs_out |= {
+            code: _HAS_RUN_OUT for code, one in found.items() if one.estimate and one.estimate.has_run_out
         }
     if options.as_json:
         output.document(
