@@ -14,6 +14,7 @@ from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, Met
 from tallymark.testing import Server
 from tallymark_bench.billing import duration_figure, store_all, taking_meanwhile
 from tallymark_bench.figures import Figure, Options
+from tallymark_protocol.definitions.features import grant_event
 
 _START: Final = dt.datetime(2027, 1, 1, tzinfo=dt.UTC)
 _BILLING_DAYS: Final = 28  # over which the subscriptions begin
@@ -27,15 +28,23 @@ async def what_if(options: Options) -> AsyncIterator[Figure]:
     with Server(False, start=_START, partitions=4) as server:
         async with AsyncClient([server.address], timeout=300) as client:
             await fill(client, count)
-            async with taking_meanwhile(client) as times:
-                began = time.perf_counter()
-                found = await client.plans.what_if(Plan("pro", {"tokens": Allowance(_AMOUNT // 2)}))
-                took_s = time.perf_counter() - began
+            yield await _replay(client, count, "")
+            await store_all(
+                client, [grant_event(one, "tokens", 100, id="payment") for one in range(1, count + 1)]
+            )
+            yield await _replay(client, count, " with credits")
+
+
+async def _replay(client: AsyncClient, count: int, which: str) -> Figure:
+    async with taking_meanwhile(client) as times:
+        began = time.perf_counter()
+        found = await client.plans.what_if(Plan("pro", {"tokens": Allowance(_AMOUNT // 2)}))
+        took_s = time.perf_counter() - began
     (summary,) = found.features
     assert summary.accounts == count, "all subscribers are replayed"
     assert 0 < summary.actual.accounts_over < summary.what_if.accounts_over, "some have overage"
-    name = f"what if: {count:,} subscribers and three months, {summary.worse / count:.0%} of them worse off"
-    yield duration_figure(name, took_s, "<= 10 s", times)
+    name = f"what if: three months of {count:,} subscribers{which}, {summary.worse / count:.0%} worse off"
+    return duration_figure(name, took_s, "<= 10 s", times)
 
 
 async def fill(client: AsyncClient, count: int) -> None:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
 
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import CapExcess, GapKind, Replayed, ReplayedMonth, WhatIfEffect, WhatIfRow
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.deleted_months import first_kept_ns
@@ -14,9 +13,10 @@ from tallymark_store.calls.what_if.caps import CapReplay, new_caps
 from tallymark_store.calls.what_if.days import AccountDays
 from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.calls.what_if.outcomes import Drawn, Outcome, outcome_of
+from tallymark_store.calls.what_if.single_allowances import has_grants, outcomes_of_single_allowance
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.rules.phases import started_ns
+from tallymark_store.ledger.rules.phases import Phase, started_ns
 from tallymark_store.ledger.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
@@ -63,8 +63,13 @@ class AccountComparison:
         """Return the account's row, unless the draft doesn't concern the account. None: its usage has to be measured."""
         if not self._months:
             return []
-        drafted = self.drafted()
-        what_if = self._outcome(drafted, measured, gives_up=measured is not None)
+        ended, what_if = EndedMonths(self._ledger, self._partition.fold.month_records), None
+        if measured is None:
+            both = outcomes_of_single_allowance(
+                ended, self._draft, self._account, self._place, self._months, self._now_ns
+            )
+            self._actual, what_if = both or (None, None)
+        what_if = what_if or self._outcome(self.drafted(), measured, gives_up=measured is not None)
         subscription = self._draft.subscription(self._account, self._now_ns)
         if subscription is None and what_if is not None and not (what_if.intervals and what_if.has_default):
             self.gaps.clear()
@@ -72,23 +77,24 @@ class AccountComparison:
         self._actual = actual = self._actual or self._actual_outcome(what_if)
         if what_if is None:
             return None
-        from_ns = self.times.start_ns
-        if subscription is not None:
-            timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
-            from_ns = max(from_ns, started_ns(timeline, subscription[1]))
-        caps = self._caps(drafted, costs, Period(from_ns, self.times.end_ns), what_if)
+        caps = self._caps(costs, subscription, what_if) if self._draft.has_caps and what_if.intervals else []
         code = self._ledger.features[self._place].feature.code
         if self._partition.refusals.of(self._account, self._place, code).count:
             self.gaps.add(("refused", ""))
         if self._draft.has_longer_window(self._place, subscription and subscription[1], len(self._months)):
             self.gaps.add(("window", ""))
         days = AccountDays(costs, self._account, self.times.end_ns)
-        both = self._replayed(actual, days), self._replayed(what_if, days)
-        return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *both, caps)]
+        replayed = self._replayed(actual, days), self._replayed(what_if, days)
+        return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *replayed, caps)]
 
     def _actual_outcome(self, what_if: Outcome | None) -> Outcome:
         """Return what has happened. Without overage and grants that takes no replay: plans have covered all of the same usage."""
-        if what_if is None or what_if.had_overage or not self._is_within_feature or self._has_grants():
+        if (
+            what_if is None
+            or what_if.had_overage
+            or not self._is_within_feature
+            or has_grants(self._ledger, self._account, self._place)
+        ):
             found = self._outcome(self._ledger, None, gives_up=True)
             assert found is not None, "nothing is measured"
             return found
@@ -96,16 +102,13 @@ class AccountComparison:
         intervals = [Drawn(*one[:3], 0, 0) for one in what_if.intervals]
         return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
 
-    def _has_grants(self) -> bool:
-        grants = self._ledger.tables.grants
-        return any(
-            grants["offset"].item(row) >= 0 and grants["every"].item(row) != EVERY_DEFAULT
-            for row in self._ledger.tables.chain(self._account, self._place)
-        )
-
-    def _caps(self, drafted: Ledger, costs: DailyCosts, times: Period, what_if: Outcome) -> list[CapExcess]:
-        if not self._draft.has_caps or not what_if.intervals:
-            return []
+    def _caps(
+        self, costs: DailyCosts, subscription: tuple[str, Phase] | None, what_if: Outcome
+    ) -> list[CapExcess]:
+        drafted, times = self.drafted(), self.times
+        if subscription is not None:
+            timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
+            times = Period(max(times.start_ns, started_ns(timeline, subscription[1])), times.end_ns)
         found, replay = [], CapReplay(drafted, costs, self._account, self._place, times, what_if.intervals)
         for held in new_caps(self._ledger, drafted, self._account, self._place, self._now_ns):
             if (excess := replay.excess(held)) is None:
@@ -115,26 +118,19 @@ class AccountComparison:
         return found
 
     def _replayed(self, outcome: Outcome, days: AccountDays) -> Replayed:
-        months, intervals = [], outcome.intervals
+        months, intervals, position = [], outcome.intervals, 0
+        over_from = refused_from = None
         for month in self._months:
-            start_ns, end_ns = month.start_ns, month.end_ns
             cost = over = beyond_limit = 0
-            for one in intervals:
-                if start_ns <= one.first_ns < end_ns:
-                    cost, over, beyond_limit = (
-                        cost + one.cost,
-                        over + one.over,
-                        beyond_limit + one.beyond_limit,
-                    )
-            months.append(
-                ReplayedMonth(start_ns, end_ns, *map(int128.to_bytes, (cost - over, over, beyond_limit)))
-            )
-        over_from, refused_from = (
-            next(
-                (days.day_of_last(intervals, at, amount) for at, amount in enumerate(amounts) if amount), None
-            )
-            for amounts in (map(attrgetter(name), intervals) for name in ("over", "beyond_limit"))
-        )
+            while position < len(intervals) and (one := intervals[position]).first_ns < month.end_ns:
+                if one.over and over_from is None:
+                    over_from = days.day_of_last(intervals, position, one.over)
+                if one.beyond_limit and refused_from is None:
+                    refused_from = days.day_of_last(intervals, position, one.beyond_limit)
+                cost, over, beyond_limit = cost + one.cost, over + one.over, beyond_limit + one.beyond_limit
+                position += 1
+            amounts = map(int128.to_bytes, (cost - over, over, beyond_limit))
+            months.append(ReplayedMonth(month.start_ns, month.end_ns, *amounts))
         return Replayed(
             months,
             outcome.left,

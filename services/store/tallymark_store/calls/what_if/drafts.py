@@ -18,6 +18,7 @@ from tallymark_protocol.messages import WhatIfStep
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.rules.facts import Fact, Migration, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
+from tallymark_store.ledger.rules.plan_grants import Included, included_by
 from tallymark_store.ledger.rules.terms import YEAR
 from tallymark_store.ledger.subscription_changes import Schedule
 from tallymark_store.ledger.subscriptions import version_of
@@ -38,6 +39,7 @@ class Draft:
         self._version = version_of(record)
         self._plans = {**ledger.subscriptions.plans, (self._code, _VERSION): self._version}
         self.defaults: dict[int, FeatureRecord] = {}
+        self._changed: dict[int, list[int]] = {}  # `changed_places` by version
         plan, features = record.plan, {place: ledger.features[place] for place in ledger.versions.beginnings}
         # A plan that stops replacing a cap brings the feature's, or the default plan's, back.
         allowances = [*plan.features.values(), *(one.default for one in features.values() if one.default)]
@@ -56,16 +58,27 @@ class Draft:
         """Return the group and the phase of an account's subscription that the draft replaces."""
         for group, timeline in self._ledger.subscriptions.of(account).items():
             for phase in (phase_at(timeline, now_ns) or NO_PLAN).subscriptions():
-                if phase.plan == self._code and (self._versions is None or phase.version in self._versions):
+                if self._replaces(phase):
                     return group, phase
         return None
 
+    def _replaces(self, phase: Phase) -> bool:
+        return phase.plan == self._code and (self._versions is None or phase.version in self._versions)
+
+    def included_by(self, phase: Phase, uid: int) -> Included | None:
+        """Return what an account's present phase would include of a feature."""
+        return included_by(
+            replace(phase, version=_VERSION) if self._replaces(phase) else phase, self._plans, uid
+        )
+
     def changed_places(self, phase: Phase) -> list[int]:
         """Return the features, other than on/off ones, of which the draft gives a subscriber another allowance."""
-        ledger, wanted = self._ledger, self._version.allowances
-        had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
-        changed = (uid for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid))
-        return [place for place in map(ledger.place_of, changed) if place in ledger.versions.beginnings]
+        if phase.version not in self._changed:
+            ledger, wanted = self._ledger, self._version.allowances
+            had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
+            places = (ledger.place_of(uid) for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid))
+            self._changed[phase.version] = [place for place in places if place in ledger.versions.beginnings]
+        return self._changed[phase.version]
 
     def has_longer_window(self, place: int, phase: Phase | None, months: int) -> bool:
         """Return whether the draft gives a subscriber, or another account, a new window that outlasts some months."""

@@ -1,0 +1,126 @@
+"""Compares the outcomes of an account that has had a single monthly allowance, as most accounts have. Read-only.
+
+Each of its months is one interval, under both plans. The ledger's months then have all that a replay would find out, and the rules
+of a plan's amount and rollover give the rest. A test compares these outcomes with those of a replay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, FeatureRecord
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import UTC
+from tallymark_store.calls.what_if.drafts import Draft
+from tallymark_store.calls.what_if.outcomes import Drawn, Outcome
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.ended_months import MONTH_NS_MAX, EndedMonths, record_month
+from tallymark_store.ledger.notes import Settled
+from tallymark_store.ledger.rules.phases import Timeline
+from tallymark_store.ledger.rules.plan_grants import Included, included_by
+from tallymark_store.ledger.rules.rollover import Carried, after_month, total
+from tallymark_store.ledger.starting_points import ShedSummary
+from tallymark_store.ledger.windows import DefaultAllowance
+
+
+def has_grants(ledger: Ledger, account: int, place: int) -> bool:
+    """Return whether an account has ever had a grant that no plan gives."""
+    grants = ledger.tables.grants
+    return any(
+        grants["offset"].item(row) >= 0 and grants["every"].item(row) != EVERY_DEFAULT
+        for row in ledger.tables.chain(account, place)
+    )
+
+
+def outcomes_of_single_allowance(
+    ended: EndedMonths, draft: Draft, account: int, place: int, months: Sequence[Period], now_ns: int
+) -> tuple[Outcome, Outcome] | None:
+    """Return what has happened in some months of an account, and what would have. None: that takes a replay."""
+    ledger, from_ns = ended.ledger, months[0].start_ns
+    timelines, record = list(ledger.subscriptions.of(account).values()), ledger.features[place]
+    if len(timelines) > 1 or len(ledger.billings.months_of(account).billings) > 1:
+        return None
+    if timelines:
+        if not timelines[0] or not _follows_months(ledger, account, timelines[0], months):
+            return None
+        *earlier, had = (included_by(phase, ledger.subscriptions.plans, record.uid) for phase in timelines[0])
+        phase = timelines[0][-1]
+        is_base = ledger.subscriptions.plans[phase.plan, phase.version].record.plan.kind == "base"
+        if not is_base or any(one is not None and one.rollover for one in (*earlier, had)):
+            return None
+        start_ns, wanted = phase.start_ns, draft.included_by(phase, record.uid)
+    else:
+        start_ns, had, wanted = 0, _default_of(record), _default_of(draft.defaults.get(place, record))
+        if ledger.billings.months_of(account).billings or ledger.versions.allowances(place)[-1][0] > from_ns:
+            return None
+    if had is None or wanted is None or not had.every == wanted.every == "month":
+        return None
+    shed = ledger.shed.of(account, place)
+    settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, place, Settled))]
+    if max(settled, default=-1) >= from_ns or has_grants(ledger, account, place):
+        return None
+    costs = _costs_of(ended, account, place, shed, months)
+    used = [(month, cost) for month, cost in zip(months, costs, strict=True) if month.start_ns >= start_ns]
+    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.beginnings[place].append_ns > max(
+        from_ns, start_ns
+    ):
+        return None
+    actual, what_if = (_outcome_of(one, used, now_ns, has_default=not timelines) for one in (had, wanted))
+    return actual, what_if
+
+
+def _follows_months(ledger: Ledger, account: int, timeline: Timeline, months: Sequence[Period]) -> bool:
+    """Return whether a subscription's last phase has had some months as its windows, from its start or from theirs."""
+    phase, billings = timeline[-1], ledger.billings.months_of(account).billings
+    if phase.paid is not phase or phase.trial_ends_ns or not billings:
+        return False
+    (billing,) = billings
+    is_first = (
+        len(timeline) == 1 and billing.from_ns == phase.start_ns <= months[-1].start_ns and not phase.prorated
+    )
+    # An earlier anchor, or a proration, may reach into the windows after a phase's start.
+    if not is_first and max(phase.start_ns + 2 * MONTH_NS_MAX, billing.from_ns) > months[0].start_ns:
+        return False
+    if not phase.anchor_ns:
+        return True
+    _, day, clock_ns, zone = Anchor.at(phase.anchor_ns, UTC if phase.is_utc else billing.zone)
+    return (day, clock_ns, zone.name) == (billing.day, billing.clock_ns, billing.zone.name)
+
+
+def _default_of(record: FeatureRecord) -> Included:
+    amount, every, overage_max = DefaultAllowance.of(record)
+    return Included(every, amount, overage_max, None, None)
+
+
+def _costs_of(
+    ended: EndedMonths, account: int, place: int, shed: ShedSummary, months: Sequence[Period]
+) -> list[int]:
+    first = next(ended.ledger.tables.chain(account, place), -1)
+    stored = [] if first < 0 else list(ended.ledger.months_of(first))
+    for month in months:
+        if month.end_ns <= shed.point.time_ns:
+            record = ended.record(account, place, record_month(month.end_ns))
+            stored += record.months if record is not None else []
+    costs = {start_ns: included + over for start_ns, _, included, over, _ in stored}
+    return [costs.get(month.start_ns, 0) for month in months]
+
+
+def _outcome_of(
+    included: Included, used: Sequence[tuple[Period, int]], now_ns: int, *, has_default: bool
+) -> Outcome:
+    _, own, overage_max, rollover, _ = included
+    carried: Carried = ()
+    intervals, left = [], 0
+    for month, cost in used:
+        amount = cost if own == UNLIMITED else min(own + total(carried), limits.VALUE_MAX)
+        over, left = max(cost - amount, 0), max(amount - cost, 0)
+        if cost:
+            beyond_limit = 0 if overage_max == UNLIMITED else max(over - overage_max, 0)
+            intervals.append(Drawn(month.start_ns, min(month.end_ns - 1, now_ns), cost, over, beyond_limit))
+        if rollover is not None:
+            carried = after_month(
+                carried, rollover, own=own, used=cost - over, is_whole_month=True, is_by_expiry=True
+            )
+    return Outcome(intervals, None if own == UNLIMITED else left, 0, has_default, had_overage=False)
