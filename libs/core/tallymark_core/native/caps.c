@@ -327,7 +327,7 @@ static int64_t refusal_by(
 static int64_t left_of(int64_t amount, const tm_cap *rule, const use *event, int64_t reason, tm_tally tally) {
     if (reason != REFUSED_FULL && reason != REFUSED_TOO_LARGE) return -1;
     /* The overage of reservations and of earlier events of the payload is in no count yet. */
-    int64_t pending = rule->is_of_overage ? max_i64(event->place - event->cost, 0) : 0;
+    wide pending = rule->is_of_overage && event->place > event->cost ? event->place - event->cost : 0;
     wide left = (wide)amount - tally.used - pending;
     return left > 0 ? clamped(left) : 0;
 }

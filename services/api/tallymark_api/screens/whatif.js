@@ -45,7 +45,7 @@ function comparison({ actual, what_if: whatIf }, unit) {
 /** Returns in how many months an account would have been over, and when last. */
 function monthsOver({ months }) {
   const ago = months.map((one, at) => Number(one.over) > 0 && months.length - 1 - at).filter((one) => one !== false);
-  return ago.length ? h("data", { value: ago.length }, `${ago.length} of ${months.length}`, h("small", {}, `last: ${monthName(ago.at(-1))}`)) : 0;
+  return ago.length ? h("data", { value: ago.length }, `${ago.length} of ${months.length}`, h("small", {}, `up to ${monthName(ago.at(-1))}`)) : 0;
 }
 
 /** Returns why an account is worse off, where the columns don't say it. */
