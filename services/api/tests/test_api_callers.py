@@ -209,10 +209,13 @@ async def test_one_keys_subscribers_leave_room_for_anothers(node, keys):
     call = AlertsFetch(account_ids=list(range(1_000)), since={}, wait_ms=SECONDS * 1_000)
     greedy, modest = [await peer(node.alerts_address, key) for key in (keys["read"], ADMIN)]
     waiting = [asyncio.create_task(greedy.call(call, AlertsBatch, timeout_s=SECONDS)) for _ in range(376)]
+    ended = asyncio.Queue()  # the server may take the calls up in another order
+    for task in waiting:
+        task.add_done_callback(ended.put_nowait)
     with pytest.raises(BackpressureError, match="this caller has too many subscribers"):
-        await waiting[-1]
+        await (await ended.get())
     await modest.call(AlertsFetch(account_ids=call.account_ids, since={}), AlertsBatch)
-    assert not any(task.done() for task in waiting[:-1])
+    assert sum(task.done() for task in waiting) == 1
     for client in (greedy, modest):
         await client.close()
     await asyncio.gather(*waiting, return_exceptions=True)

@@ -279,7 +279,8 @@ def test_times_are_shown_exactly():
     assert output.utc_offset(0, transitions("Asia/Kolkata")) == "+05:30"
     assert output.utc_offset(0) == "+00:00"
     assert output.iso(1) == "1970-01-01T00:00:00.000000001Z"
-    assert output.span(0, DAY_NS) == "1970-01-01 to 1970-01-02 (UTC)"
+    assert output.span(0, DAY_NS) == "1970-01-01 (UTC)"
+    assert output.span(0, 31 * DAY_NS) == "1970-01-01 to 1970-01-31 (UTC)"
     assert output.span(0, 60 * 10**9) == "1970-01-01 00:00 to 1970-01-01 00:01 (UTC)"
     assert output.span(DAY_NS, TIME_END_NS).startswith("1970-01-02 to the end")
     assert output.span(0, TIME_END_NS) == "all time"
