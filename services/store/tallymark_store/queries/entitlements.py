@@ -52,7 +52,7 @@ def entitlement_result(
 
 
 def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
-    """Return how often an amount is there anew, so that clients of every release add up what is in force.
+    """Return how often a grant resets, so that clients of every release add up what is in force.
 
     They take a default allowance for replaced wherever there is a grant in force. So beside such grants it is sent as one of them.
     """
