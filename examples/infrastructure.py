@@ -1,7 +1,7 @@
 """Meter infrastructure: machine hours by provider and region, with late and duplicate reports.
 
-An agent reports when a machine starts (+1) and stops (-1), and Tallymark counts the time in between. Reports arrive
-late and sometimes twice. The event id contains the machine and the time, so a duplicate counts once.
+An agent reports when a machine starts (+1) and stops (-1), and Tallymark counts the time in between. Reports
+arrive late and sometimes twice. The event id contains the machine and the time, so a duplicate counts once.
 
 Run it against a server (`tallymark dev`): python examples/infrastructure.py [host:port]
 """
@@ -74,7 +74,8 @@ def main(address: str) -> dict[str, Decimal]:
 
         first = client.ingest(reports(days=20))
         print(f"days 1-20:          {first.n_stored} stored, {first.n_duplicates} known")
-        # The agent lost its position and resends everything. Events that are already stored don't count again.
+        # The agent lost its position and resends everything. Events that are already stored don't count
+        # again.
         again = client.ingest(reports(days=31))
         print(f"days 1-31, resent:  {again.n_stored} stored, {again.n_duplicates} known")
 

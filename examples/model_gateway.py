@@ -1,14 +1,15 @@
 """A prepaid gateway for a language model: no response costs more than the customer's remaining credits.
 
-The cost of a response is known only when it ends. The gateway therefore reserves the maximum cost of a request, and
-then records the tokens that it actually sent. The rest of the reservation is released immediately. Concurrent requests
-from one customer can't spend the same credit twice.
+The cost of a response is known only when it ends. The gateway therefore reserves the maximum cost of a
+request, and then records the tokens that it actually sent. The rest of the reservation is released
+immediately. Concurrent requests from one customer can't spend the same credit twice.
 
-A customer is a team with one pool of credits. Caps limit how much of the pool each member may spend, and how much may
-go to the large model. A request that a cap refuses gets a 429 with Retry-After, and one that the pool can't pay a 402.
+A customer is a team with one pool of credits. Caps limit how much of the pool each member may spend, and how
+much may go to the large model. A request that a cap refuses gets a 429 with Retry-After, and one that the
+pool can't pay a 402.
 
-A customer who disconnects in the middle of a response pays for the tokens that were sent. If the gateway itself
-crashes, the reservation expires after ten minutes.
+A customer who disconnects in the middle of a response pays for the tokens that were sent. If the gateway
+itself crashes, the reservation expires after ten minutes.
 
 Run it against a server (`tallymark dev`): python examples/model_gateway.py [host:port]
 """
@@ -117,7 +118,10 @@ async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
 
 
 async def run(address: str) -> dict[str, int]:
-    """Buy credits and send requests until the credits run out. Return the credits left, or the status, of each step."""
+    """Buy credits and send requests until the credits run out.
+
+    Return the credits left, or the status, of each step.
+    """
     customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
     model = Model()
     async with AsyncClient([address]) as client:

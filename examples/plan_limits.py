@@ -1,11 +1,12 @@
 """An API with plans: ASGI middleware that responds with 429 once a customer's plan is used up.
 
-Each request takes one call from the feature `api_calls`. A take records the request and checks the limit in one step,
-so concurrent requests can't exceed the limit together. The middleware is the same for all plans. The free plan is the
-default plan, the team plan has calls for each seat and allows overage, and prepaid calls are a grant.
+Each request takes one call from the feature `api_calls`. A take records the request and checks the limit in
+one step, so concurrent requests can't exceed the limit together. The middleware is the same for all plans.
+The free plan is the default plan, the team plan has calls for each seat and allows overage, and prepaid calls
+are a grant.
 
-If Tallymark doesn't respond in time, the middleware serves the request, which is counted later. That avoids refusing
-paying customers. With `otherwise=False` the middleware refuses the request instead.
+If Tallymark doesn't respond in time, the middleware serves the request, which is counted later. That avoids
+refusing paying customers. With `otherwise=False` the middleware refuses the request instead.
 
 Run it against a server (`tallymark dev`): python examples/plan_limits.py [host:port]
 """
@@ -105,7 +106,10 @@ class PlanLimits:
 
 
 async def may_add_member(client: AsyncClient, account: str, members: int) -> bool:
-    """Return whether an account with `members` members has a free seat. Call this in the transaction that adds the member."""
+    """Return whether an account with `members` members has a free seat.
+
+    Call this in the transaction that adds the member.
+    """
     seats = (await client.entitlement(account, SEATS.code)).left
     return seats is None or members < seats
 
@@ -174,7 +178,8 @@ def main(address: str) -> dict[str, Any]:
     found = asyncio.run(run(address))
     for when, statuses in found["statuses"].items():
         print(
-            f"{when}: {statuses.get(200, 0)} of 20 calls at once are served, {statuses.get(429, 0)} are refused"
+            f"{when}: {statuses.get(200, 0)} of 20 calls at once are served, {statuses.get(429, 0)} are "
+            "refused"
         )
     amounts = ", ".join(f"{amount} {name}" for name, amount in found["invoice"].items())
     print(f"this month, on the plan {found['plan']}: {amounts}")

@@ -3,7 +3,8 @@
 Three rules are enough:
 
   - The event id is the message id, so a redelivered message is a duplicate, whichever consumer receives it.
-  - The consumer acknowledges a message only after Tallymark's receipt arrives, so an earlier crash causes a redelivery.
+  - The consumer acknowledges a message only after Tallymark's receipt arrives, so an earlier crash causes a
+    redelivery.
   - A rejected event goes to a dead letter list, because an unchanged retry would be rejected again.
 
 Run it against a server (`tallymark dev`): python examples/queue_consumer.py [host:port]
@@ -90,8 +91,9 @@ class Consumer:
         try:
             receipt = await self._client.ingest(events)
         except IngestError as error:
-            # The messages are not acknowledged, so the queue redelivers them, and their ids make them count once.
-            # Without a queue that redelivers, `await error.retry()` resends exactly the unresolved events.
+            # The messages are not acknowledged, so the queue redelivers them, and their ids make them count
+            # once. Without a queue that redelivers, `await error.retry()` resends exactly the unresolved
+            # events.
             print(f"not metered for now: {error}", file=sys.stderr)
             return
         self.n_stored += receipt.n_stored

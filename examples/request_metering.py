@@ -1,7 +1,7 @@
 """Meter a web application's requests with ASGI middleware that depends on no framework.
 
-Every finished request becomes an event for its customer, with route, method and status class as dimensions. A request
-never waits for Tallymark: events are buffered in memory, and a background task sends them in batches.
+Every finished request becomes an event for its customer, with route, method and status class as dimensions. A
+request never waits for Tallymark: events are buffered in memory, and a background task sends them in batches.
 
     app = RequestMetering(app, ["localhost:7001"], account_of=customer_of_request)
 
@@ -41,8 +41,8 @@ REQUESTS = MetricSchema(
     agg_type=AggType.COUNT,
     period_type=PeriodType.CALENDAR,
     filters=[
-        # Use the route's pattern instead of the path: "/users/{id}" is one value, "/users/1", "/users/2", ... are
-        # many.
+        # Use the route's pattern instead of the path: "/users/{id}" is one value, "/users/1", "/users/2", ...
+        # are many.
         DimensionFilter(key="route"),
         DimensionFilter(key="method", values=["GET", "POST", "PUT", "PATCH", "DELETE"]),
         DimensionFilter(key="status", values=["2xx", "3xx", "4xx", "5xx"]),
@@ -106,7 +106,8 @@ class RequestMetering:
         properties = {"method": scope["method"], "status": f"{status // 100}xx"}
         if (route := scope.get("route_pattern")) is not None:
             properties["route"] = route
-        # Use the time of the request, not of the batch: a request at 23:59:59 belongs to the month that ends then.
+        # Use the time of the request, not of the batch: a request at 23:59:59 belongs to the month that ends
+        # then.
         event = Event(
             account_id=account_id,
             metric_code=REQUESTS.code,
@@ -221,7 +222,10 @@ async def serve(app: Application, requests: list[tuple[str, str, int | None]]) -
 
 
 async def run(address: str) -> dict[tuple[str | None, str], int]:
-    """Serve some requests. Return one customer's request counts by route (None: no route matched) and status."""
+    """Serve some requests.
+
+    Return one customer's request counts by route (None: no route matched) and status.
+    """
     # New customers, so that each run starts without usage.
     customer, another = secrets.randbits(63), secrets.randbits(63)
     app = RequestMetering(shop, [address], account_of=customer_of_request)

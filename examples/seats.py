@@ -1,9 +1,9 @@
 """Meter seats: how many people hold a seat now, and how many distinct people were active in a month.
 
-`seats` is a set that never resets: a join adds a member, and a leave removes the member. Its period is LIFETIME, so the
-running total is the number of people who hold a seat now. `members_active` is a monthly set: a person who was active at
-least once counts once. Both counts are exact. They depend on the event times of joins and leaves, not on the order of
-arrival.
+`seats` is a set that never resets: a join adds a member, and a leave removes the member. Its period is
+LIFETIME, so the running total is the number of people who hold a seat now. `members_active` is a monthly set:
+a person who was active at least once counts once. Both counts are exact. They depend on the event times of
+joins and leaves, not on the order of arrival.
 
 Run it against a server (`tallymark dev`): python examples/seats.py [host:port]
 """

@@ -1,14 +1,15 @@
 """Bill for stored data: the application's database counts the rows, and a job reports the total.
 
-The application's own database always knows how many rows, seats or bytes a customer has. A job reports that number as
-an event, and each report corrects any error in the previous report. Events of +1 and -1 would instead maintain a second
-count, which a bulk delete, a restored backup or a forgotten line of code would put permanently out of step.
+The application's own database always knows how many rows, seats or bytes a customer has. A job reports that
+number as an event, and each report corrects any error in the previous report. Events of +1 and -1 would
+instead maintain a second count, which a bulk delete, a restored backup or a forgotten line of code would put
+permanently out of step.
 
-- Use a MAX metric to bill the month's highest number, or a LATEST metric to bill the last number. MAX sees only
-  reported values, so report often enough to catch the peaks that should count; hourly is typical. To bill the average
-  or row-days, use `set_level`.
-- The limit is a plan's allowance of a feature that no metric draws on. The application enforces the limit in the
-  inserting transaction, and may cache the limit for a few minutes.
+- Use a MAX metric to bill the month's highest number, or a LATEST metric to bill the last number. MAX sees
+  only reported values, so report often enough to catch the peaks that should count; hourly is typical. To
+  bill the average or row-days, use `set_level`.
+- The limit is a plan's allowance of a feature that no metric draws on. The application enforces the limit in
+  the inserting transaction, and may cache the limit for a few minutes.
 
 Run it against a server (`tallymark dev`): python examples/stored_rows.py [host:port]
 """
@@ -57,7 +58,8 @@ class Table:
     def insert(self, content: str) -> bool:
         """Insert a row if the plan's limit allows it. One SQL statement both counts and inserts."""
         added = self._rows.execute(
-            "insert into row select ?1, ?2 where ?3 is null or (select count(*) from row where customer = ?1) < ?3",
+            "insert into row select ?1, ?2 where ?3 is null or (select count(*) from row where customer = "
+            "?1) < ?3",
             (self._customer, content, self._limit),
         )
         return added.rowcount == 1

@@ -116,7 +116,8 @@ def plan_of(only: str | None) -> Plan:
     path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
     if path is None:
         raise ValueError(
-            f"no part with tests is named {only!r}. A part is `seeds`, a profile of the simulator ({', '.join(NAMES)}), "
+            f"no part with tests is named {only!r}. A part is `seeds`, a profile of the simulator "
+            f"({', '.join(NAMES)}), "
             "a folder of tests/, a package such as libs/protocol, or a file of tests"
         )
     tests = f"TESTS={path.relative_to(ROOT)}"
@@ -168,7 +169,10 @@ class Run:
             self._report(idle_command, idle, log)
 
     def search(self, searches: list[Search], deadline: float) -> None:
-        """Give each search a slice of the time in turn, at least once. A search that has failed gets no further slice."""
+        """Give each search a slice of the time in turn, at least once.
+
+        A search that has failed gets no further slice.
+        """
         for cycle in itertools.count():
             left = deadline - self._clock()
             if not searches or (cycle and left < SLICE_MIN_S):

@@ -1,9 +1,9 @@
 """Measures alert delivery: the latency to a subscriber and to a webhook, and the throughput of one instance.
 
-The cluster has one instance of the alerts role. One process sends a steady load of events. Meanwhile, single events
-cross one threshold each, in sequence. Latency is the time from the event's receipt to the alert, and the alert may
-arrive first. Then a thousand subscribers in other processes, each with its own filter, receive ten alerts per second
-each.
+The cluster has one instance of the alerts role. One process sends a steady load of events. Meanwhile, single
+events cross one threshold each, in sequence. Latency is the time from the event's receipt to the alert, and
+the alert may arrive first. Then a thousand subscribers in other processes, each with its own filter, receive
+ten alerts per second each.
 """
 
 from __future__ import annotations
@@ -126,7 +126,10 @@ async def _prompt(
 async def _probe(
     client: AsyncClient, subscribed: _Arrivals, posted: _Arrivals, seconds: float
 ) -> list[tuple[tuple[int, int], float]]:
-    """Send events that cross a threshold, one after the other. Return each one's place and the time of its receipt."""
+    """Send events that cross a threshold, one after the other.
+
+    Return each one's place and the time of its receipt.
+    """
     receipts: list[tuple[tuple[int, int], float]] = []
     # The first alert shows that the receiver is connected; it isn't measured.
     for warm in (True, False):
@@ -179,7 +182,10 @@ async def _receiver(arrivals: _Arrivals) -> AsyncIterator[str]:
 
 @contextlib.contextmanager
 def _loading(address: str, events_s: int) -> Iterator[Callable[[], float]]:
-    """Let a process send `events_s`. Yield a function that returns the acknowledged events per second so far."""
+    """Let a process send `events_s`.
+
+    Yield a function that returns the acknowledged events per second so far.
+    """
     if not events_s:
         yield lambda: 0.0
         return
@@ -287,7 +293,8 @@ async def _many(target: measured_cluster.ClusterTarget, client: AsyncClient, opt
         p50=f"{1e3 * percentile(delays, 0.50):.0f} ms",
         p99=f"{1e3 * percentile(delays, 0.99):.0f} ms",
         note=(
-            f"raised at {count / (ended - begun) / 1e3:.1f} K/s; {1e6 * cpu / count:.0f} us of the instance's CPU an "
+            f"raised at {count / (ended - begun) / 1e3:.1f} K/s; {1e6 * cpu / count:.0f} us of the "
+            "instance's CPU an "
             f"alert, {cpu / took:.2f} cores"
         ),
     )
@@ -299,7 +306,10 @@ def _follow(address: str, first: int, count: int, pipe: Connection) -> None:
 
 
 async def _subscribe(address: str, first: int, count: int, pipe: Connection) -> None:
-    """Subscribe to `count` accounts from `first` on. In the end send the number of alerts, and their delays."""
+    """Subscribe to `count` accounts from `first` on.
+
+    In the end send the number of alerts, and their delays.
+    """
     got = 0
     delays: list[float] = []
     async with contextlib.AsyncExitStack() as stack:

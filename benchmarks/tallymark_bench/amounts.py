@@ -29,7 +29,10 @@ _METRICS: Final = [
 
 
 async def amounts(options: Options) -> AsyncIterator[Figure]:
-    """Measure running totals and rankings. Each amount has one change in the last two years, and each sum one event this month."""
+    """Measure running totals and rankings.
+
+    Each amount has one change in the last two years, and each sum one event this month.
+    """
     rng, count = np.random.default_rng(0), options.accounts
     with measured_server.fresh() as server:
         async with AsyncClient([server.address], timeout=120) as client:

@@ -36,7 +36,10 @@ _REFUND_SHARE: Final = 0.001  # of the events; no day is without one
 
 
 class _Case(NamedTuple):
-    """An account's events and its grants. Day cells can't price a day with a refund, or split a month into daily windows."""
+    """An account's events and its grants.
+
+    Day cells can't price a day with a refund, or split a month into daily windows.
+    """
 
     name: str
     has_rates: bool = True
@@ -53,7 +56,10 @@ _CASES: Final = (
 
 
 async def backdating(options: Options) -> AsyncIterator[Figure]:
-    """Measure the time from a backdated grant to the entitlement that has it. Raises RuntimeError if a figure is wrong."""
+    """Measure the time from a backdated grant to the entitlement that has it.
+
+    Raises RuntimeError if a figure is wrong.
+    """
     for where, case in itertools.product(("log", "archive"), _CASES):
         settings = {"archive": "on" if where == "archive" else "off", "archive_interval_seconds": 0.5}
         telemetry = f"127.0.0.1:{free_port()}"
@@ -77,7 +83,10 @@ async def backdating(options: Options) -> AsyncIterator[Figure]:
 
 
 async def _fill(client: AsyncClient, count: int, instants: list[int], case: _Case) -> list[int]:
-    """Store one account's month, each batch in any order. Return the cost of the events before each of some instants."""
+    """Store one account's month, each batch in any order.
+
+    Return the cost of the events before each of some instants.
+    """
     await client.metrics.create(
         MetricSchema(
             code="tokens",
@@ -115,7 +124,10 @@ def _wait_archived(probe: Probe) -> None:
 async def _grant_s(
     client: AsyncClient, pid: int, case: _Case, start_ns: int, overage: int
 ) -> tuple[float, float]:
-    """Grant more than the month has used. Return the seconds until the entitlement has it, and the CPU seconds."""
+    """Grant more than the month has used.
+
+    Return the seconds until the entitlement has it, and the CPU seconds.
+    """
     cpu_s, begun = sum(processor_seconds(pid)), time.perf_counter()
     await client.grant(1, "ai", _GRANT, starts_at=start_ns, every=case.every)
     await client.entitlement(1, "ai")

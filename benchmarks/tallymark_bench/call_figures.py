@@ -1,8 +1,8 @@
 """Collects and reports the results of a load test: calls, events, latencies and errors for each kind of call.
 
-Latencies go into histogram buckets whose boundaries grow by 2 %, from a microsecond to hours. Results from many
-processes can therefore be merged, and percentiles are accurate to 2 %. A process sends its `Figures` as JSON, and the
-receiving process merges them into its own.
+Latencies go into histogram buckets whose boundaries grow by 2 %, from a microsecond to hours. Results from
+many processes can therefore be merged, and percentiles are accurate to 2 %. A process sends its `Figures` as
+JSON, and the receiving process merges them into its own.
 """
 
 from __future__ import annotations

@@ -45,7 +45,10 @@ async def caps(options: Options) -> AsyncIterator[Figure]:
 
 
 async def _taker(client: AsyncClient, code: str, of_feature: list[Cap]) -> Call:
-    """Create a metric and its feature, and return a call that takes from it. Every take counts towards each cap."""
+    """Create a metric and its feature, and return a call that takes from it.
+
+    Every take counts towards each cap.
+    """
     await client.metrics.create(MetricSchema(code=code))
     await client.features.create(Feature(code, [Draw(code)], caps=of_feature))
     await store_all(client, [grant_event(account, code, _AMOUNT, id="plan") for account in range(_ACCOUNTS)])

@@ -57,7 +57,10 @@ async def alternating_loop(
     seconds: float,
     warm_seconds: float = WARM_SECONDS,
 ) -> list[Load]:
-    """Do as `closed_loop`, but let each caller make different calls in turn. Return the load of each of `calls`."""
+    """Do as `closed_loop`, but let each caller make different calls in turn.
+
+    Return the load of each of `calls`.
+    """
     clock = time.perf_counter
     counted_from = clock() + warm_seconds
     until = counted_from + seconds

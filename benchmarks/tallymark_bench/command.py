@@ -126,7 +126,8 @@ def _peers(seconds: float, *, as_json: bool) -> None:
         )
     except ImportError as error:
         raise click.ClickException(
-            f"{error.name} is missing: `make bench-peers` installs it, as does pip install '.[peers]' in the repository"
+            f"{error.name} is missing: `make bench-peers` installs it, as does pip install '.[peers]' in the "
+            "repository"
         ) from error
     starts: dict[str, comparison.Start] = {
         comparison.OURS: tallymark_system.tallymark,
@@ -378,7 +379,8 @@ def main(
             titles = _COMPARED_TITLES
             rows = [pair.row() for pair in pairs]
             about = (
-                "cluster: etcd, three stores with three copies of everything, a gateway, a query node; a majority "
+                "cluster: etcd, three stores with three copies of everything, a gateway, a query node; a "
+                "majority "
                 "synced before every receipt"
             )
         else:

@@ -33,7 +33,10 @@ _LISTS: Final[dict[str, dict[str, Any]]] = {
 
 
 async def customers(options: Options) -> AsyncIterator[Figure]:
-    """Measure a tenth of the accounts, with ten days of usage. Half of them subscribe, and a fifth have no usage."""
+    """Measure a tenth of the accounts, with ten days of usage.
+
+    Half of them subscribe, and a fifth have no usage.
+    """
     count = options.accounts // 10
     with measured_server.fresh(test_clock=_START.date().isoformat()) as server:
         async with AsyncClient([server.address], timeout=300) as client:

@@ -1,9 +1,10 @@
 """Measures how long writes are unavailable after a leader stops, and the CPU time of an idle cluster.
 
-One writer per partition starts calls at a steady rate, regardless of the outcome of earlier calls: 480 per second in
-total. A store that leads partitions is stopped, abruptly (`kill -9`) or gracefully (SIGTERM), and each writer starts a
-call at that moment. A partition of that store counts as writable again when the first call started after the signal
-succeeds. For the other partitions, the benchmark reports the slowest call during that time.
+One writer per partition starts calls at a steady rate, regardless of the outcome of earlier calls: 480 per
+second in total. A store that leads partitions is stopped, abruptly (`kill -9`) or gracefully (SIGTERM), and
+each writer starts a call at that moment. A partition of that store counts as writable again when the first
+call started after the signal succeeds. For the other partitions, the benchmark reports the slowest call
+during that time.
 """
 
 from __future__ import annotations

@@ -15,7 +15,10 @@ _END: Final = b"\r\n\r\n"
 
 
 class HttpCalls:
-    """Sends bodies to `/v1/events`, each over a connection of its own that is used again. Use it in `async with`."""
+    """Sends bodies to `/v1/events`, each over a connection of its own that is used again.
+
+    Use it in `async with`.
+    """
 
     def __init__(self, address: str) -> None:
         self._host, self._port = split_address(address)

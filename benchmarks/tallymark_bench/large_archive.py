@@ -1,10 +1,10 @@
 """Measures a store with a large archive: query latency, bytes per event on disk, and startup time.
 
-`tallymark bench --archive EVENTS` fills an archive through the SDK, as fast as ingestion and archiving allow. It sends
-plain events (value 1, no properties, no ids) for many accounts, and one account gets 1 % of all events. Event times
-advance over three months, as in a store that has run that long. The queries are measured after archiving and merging
-finish. Finally, the stored totals are compared with the sent events. With `--move-to`, the server is moved to more
-partitions under load.
+`tallymark bench --archive EVENTS` fills an archive through the SDK, as fast as ingestion and archiving allow.
+It sends plain events (value 1, no properties, no ids) for many accounts, and one account gets 1 % of all
+events. Event times advance over three months, as in a store that has run that long. The queries are measured
+after archiving and merging finish. Finally, the stored totals are compared with the sent events. With
+`--move-to`, the server is moved to more partitions under load.
 """
 
 from __future__ import annotations
@@ -202,13 +202,17 @@ def check_room(plan: Plan, folder: Path) -> None:
     wanted = copies * (events * _BYTES_MAX + min(events, _CELLS_MAX) * _CELL_BYTES) + _SPARE_BYTES
     if free < wanted:
         raise click.UsageError(
-            f"{events:,} events need up to {wanted / 2**30:.0f} GiB below {folder}, where {free / 2**30:.0f} GiB are "
+            f"{events:,} events need up to {wanted / 2**30:.0f} GiB below {folder}, where {free / 2**30:.0f} "
+            "GiB are "
             f"free; TMPDIR names another folder"
         )
 
 
 async def measure(plan: Plan) -> AsyncIterator[Figure]:
-    """Fill the archive, query it, restart, back up, move and verify. Raises RuntimeError if a number is wrong, or the server doesn't start."""
+    """Fill the archive, query it, restart, back up, move and verify.
+
+    Raises RuntimeError if a number is wrong, or the server doesn't start.
+    """
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
         data_dir = Path(folder) / "filled"
         telemetry = f"127.0.0.1:{free_port()}"

@@ -1,7 +1,7 @@
 """A load test against a running server or cluster: `make load HOST=…`, or `python -m tallymark_bench.load --host HOST:PORT`.
 
-Users and generators run concurrently in separate processes. Each user has its own client and makes typical application
-calls with short pauses. A generator calls without pausing, as fast as one CPU core allows.
+Users and generators run concurrently in separate processes. Each user has its own client and makes typical
+application calls with short pauses. A generator calls without pausing, as fast as one CPU core allows.
 """
 
 from __future__ import annotations

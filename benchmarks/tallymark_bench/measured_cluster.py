@@ -1,7 +1,7 @@
 """Starts the cluster under test on this machine: etcd, three stores, a gateway, a query node and optionally alerts.
 
-Every role has its own process, started as a user would start it. All roles listen on one loopback address that no other
-program uses, so that a killed store finds its port free when it restarts.
+Every role has its own process, started as a user would start it. All roles listen on one loopback address
+that no other program uses, so that a killed store finds its port free when it restarts.
 """
 
 from __future__ import annotations
@@ -115,7 +115,8 @@ class ClusterTarget:
     def __init__(self, folder: Path, settings: Mapping[str, object], *, alerts: int) -> None:
         if shutil.which("etcd") is None:
             raise click.ClickException(
-                "a cluster needs etcd, and there is none on the PATH: `make etcd` installs it, as does the package "
+                "a cluster needs etcd, and there is none on the PATH: `make etcd` installs it, as does the "
+                "package "
                 "etcd-server of Debian and Ubuntu"
             )
         host = f"127.{128 + (os.getpid() >> 14) % 64}.{(os.getpid() >> 6) % 256}.{1 + (os.getpid() & 63)}"
@@ -199,7 +200,10 @@ def _wait_open(member: Member) -> None:
 
 @contextlib.contextmanager
 def fresh(settings: Mapping[str, object] | None = None, *, alerts: int = 0) -> Iterator[ClusterTarget]:
-    """Run a cluster with empty disks and `alerts` instances of the alerts role. Remove its data afterwards."""
+    """Run a cluster with empty disks and `alerts` instances of the alerts role.
+
+    Remove its data afterwards.
+    """
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
         target = ClusterTarget(Path(folder), settings or {}, alerts=alerts)
         try:

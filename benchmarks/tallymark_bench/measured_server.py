@@ -63,9 +63,9 @@ def _status(pid: int, field: str) -> int:
 
 
 def start(data_dir: Path, port: int = 0, checkout: Path | None = None, /, **settings: object) -> Target:
-    """Start a server, by default on a free port, and wait until it serves. For `settings` see `config.Settings`.
+    """Start a server, by default on a free port, and wait until it serves.
 
-    With a `checkout`, the server runs the code of that folder.
+    For `settings` see `config.Settings`. With a `checkout`, the server runs the code of that folder.
 
     Raises:
         RuntimeError: the server ended before it served.

@@ -21,7 +21,10 @@ _AT_ONCE: Final = 200
 
 
 async def plans(options: Options) -> AsyncIterator[Figure]:
-    """Measure a plan with three features, to which a tenth of the accounts subscribe. Each subscriber has used each feature."""
+    """Measure a plan with three features, to which a tenth of the accounts subscribe.
+
+    Each subscriber has used each feature.
+    """
     count = options.accounts // 10
     subscribers = range(1, count + 1)
     granted = range(count + 1, count + 1 + min(count, _TAKING_MAX))

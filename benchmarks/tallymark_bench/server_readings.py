@@ -1,7 +1,7 @@
 """Reads the resource use of the server under test.
 
-The server's own figures come from its telemetry. Memory, file handles and CPU time come from /proc, and file sizes from
-the data directory.
+The server's own figures come from its telemetry. Memory, file handles and CPU time come from /proc, and file
+sizes from the data directory.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ class Probe:
         self._most = (0, 0)  # memory and handles, since the last reading
 
     def look(self) -> None:
-        """Note memory and handles, which rise for merges and checkpoints. Call this often between readings."""
+        """Note memory and handles, which rise for merges and checkpoints.
+
+        Call this often between readings.
+        """
         memory, handles = self._most
         now = sum(1 for _ in Path(f"/proc/{self._pid}/fd").iterdir())
         self._most = max(memory, self._status()["RssAnon"]), max(handles, now)

@@ -1,11 +1,11 @@
 """The soak test, which checks that a store stays stable over a long run: `tallymark bench --soak MINUTES`.
 
-One server runs in its own process, with archiving, log recycling, checkpoints and a memory budget. `soak_load` sends it
-events at a fixed rate, or as fast as archiving allows, and `soak_probe` times single calls.
-The command prints one line per minute. At the end it compares
-every total of a sample of accounts, and each metric's total over all accounts, with the sent events, both before and
-after killing and restarting the server. It then reports whether each condition held. Wrong totals make the command
-fail. Slowness doesn't, because the command doesn't know how fast the machine is.
+One server runs in its own process, with archiving, log recycling, checkpoints and a memory budget.
+`soak_load` sends it events at a fixed rate, or as fast as archiving allows, and `soak_probe` times single
+calls. The command prints one line per minute. At the end it compares every total of a sample of accounts, and
+each metric's total over all accounts, with the sent events, both before and after killing and restarting the
+server. It then reports whether each condition held. Wrong totals make the command fail. Slowness doesn't,
+because the command doesn't know how fast the machine is.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ from tallymark_bench.stored_totals import totals_on_disk
 from tallymark_store.memory_budget import memory_of
 
 PARTITIONS: Final = 4
-# The cells of a million accounts, all of them in use, fit in the half that is for cells; remembered ids go to files.
+# The cells of a million accounts, all of them in use, fit in the half that is for cells; remembered ids go to
+# files.
 MEMORY_BYTES: Final = 4 * 2**30
 _CALLERS: Final = 64
 _ASKERS: Final = 2
@@ -104,9 +105,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _HEAD = (
-    f"{'min':>5} {'events/s':>9} {'memory MiB':>10} {'mapped':>7} {'of budget':>9} {'totals':>7} {'ids M':>6} "
+    f"{'min':>5} {'events/s':>9} {'memory MiB':>10} {'mapped':>7} {'of budget':>9} {'totals':>7} "
+    f"{'ids M':>6} "
     f"{'on disk':>7} {'log MiB':>8} {'archive':>8} {'B/event':>7} {'files':>5} {'lag K':>6} {'handles':>7} "
-    f"{'ckpt MiB':>8} {'files':>5} {'receipt p50':>11} {'p99 ms':>7} {'query p50':>9} {'p99 ms':>7} {'top ms':>7} "
+    f"{'ckpt MiB':>8} {'files':>5} {'receipt p50':>11} {'p99 ms':>7} {'query p50':>9} {'p99 ms':>7} "
+    f"{'top ms':>7} "
     f"{'cores':>5} {'probe: take p99':>15} {'total p99':>9} {'echo p99':>8}"
 )
 
@@ -115,7 +118,8 @@ def _show(line: Line, budget: int) -> None:
     r = line.reading
     mib = 2**20
     click.echo(
-        f"{line.minute:5.1f} {line.events_s:9,.0f} {r.anonymous_bytes / mib:10,.0f} {r.mapped_bytes / mib:7,.0f} "
+        f"{line.minute:5.1f} {line.events_s:9,.0f} {r.anonymous_bytes / mib:10,.0f} "
+        f"{r.mapped_bytes / mib:7,.0f} "
         f"{r.anonymous_bytes / budget:9.0%} {r.totals_bytes / mib:7,.0f} {r.remembered_ids / 1e6:6.2f} "
         f"{r.ids_on_disk / 1e6:7.2f} {r.log_bytes / mib:8,.0f} {r.archive_bytes / mib:8,.0f} "
         f"{r.archive_bytes / max(r.archived, 1):7.2f} {r.archive_files:5} {r.archive_lag / 1e3:6,.0f} "

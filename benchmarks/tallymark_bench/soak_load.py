@@ -1,11 +1,12 @@
 """Generates the events and queries of the soak test, and tracks the expected totals.
 
-Batch `n` is computed from `n` alone, so sent batches need not be kept. Of every ten batches, seven hold plain events (a
-million accounts, two dimensions, no event time), one has ids, one is late, and one holds set members. Some batches with
-ids are sent twice, and the retry must store no events. One account gets 1 % of all events.
+Batch `n` is computed from `n` alone, so sent batches need not be kept. Of every ten batches, seven hold plain
+events (a million accounts, two dimensions, no event time), one has ids, one is late, and one holds set
+members. Some batches with ids are sent twice, and the retry must store no events. One account gets 1 % of all
+events.
 
-The expected totals cover each metric as a whole, and every combination of dimension values for a sample of accounts.
-They count exactly the events that receipts reported as stored.
+The expected totals cover each metric as a whole, and every combination of dimension values for a sample of
+accounts. They count exactly the events that receipts reported as stored.
 """
 
 from __future__ import annotations
@@ -306,7 +307,10 @@ class Asker:
         await self._client.series(self._account(), "used", Period(now - 7 * DAY_NS, now), unit="day")
 
     async def _ragged(self) -> None:
-        """Query all of an account's events by an unaligned range. The total must have all acknowledged events."""
+        """Query all of an account's events by an unaligned range.
+
+        The total must have all acknowledged events.
+        """
         sample = 1 + self._below(len(self._ledger.sampled) - 1)
         least = sum(count for count, _ in self._ledger.used(sample))
         account = self._ledger.sampled[sample]

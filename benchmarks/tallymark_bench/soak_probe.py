@@ -1,8 +1,8 @@
 """The soak's probe: what an application waits for a take and for a running total while the server is loaded.
 
-The probe is a process of its own, so the load's generator doesn't delay it. Each call starts when it is due, whether or not earlier
-calls have ended, and is timed from then: a stall counts for every call that it delays. A server that only echoes is probed in the
-same way, at the same time.
+The probe is a process of its own, so the load's generator doesn't delay it. Each call starts when it is due,
+whether or not earlier calls have ended, and is timed from then: a stall counts for every call that it delays.
+A server that only echoes is probed in the same way, at the same time.
 """
 
 from __future__ import annotations
@@ -128,6 +128,9 @@ async def _main(address: str, echo_port: int) -> None:
 
 
 def main() -> None:
-    """Run the probe against an address and the echo's port, the two arguments. Print its times for each line of standard input."""
+    """Run the probe against an address and the echo's port, the two arguments.
+
+    Print its times for each line of standard input.
+    """
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(_main(sys.argv[1], int(sys.argv[2])))

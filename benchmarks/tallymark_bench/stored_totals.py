@@ -1,7 +1,7 @@
 """Reads each metric's total over all accounts and periods from a stopped server's disk.
 
-No query sums a million accounts, so this module recovers the state as a starting server does, through a read-only disk
-layer.
+No query sums a million accounts, so this module recovers the state as a starting server does, through a
+read-only disk layer.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ class MetricTotal(msgspec.Struct):
 
 
 def totals_on_disk(data_dir: Path, partition_count: int) -> dict[str, MetricTotal]:
-    """Return by metric code the sum of its billing periods. `sum` means nothing for aggregations that don't sum.
+    """Return by metric code the sum of its billing periods.
+
+    `sum` means nothing for aggregations that don't sum.
 
     Raises:
         DiskError: the disk can't be read.

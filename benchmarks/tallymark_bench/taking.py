@@ -49,7 +49,10 @@ async def takes(options: Options) -> AsyncIterator[Figure]:
 async def time_ratio(
     name: str, call: Call, baseline: Call, *, callers: int, seconds: float, wanted: str
 ) -> Figure:
-    """Return the time of a call as a ratio to that of a baseline. Their loads alternate, and each runs for `seconds` in all."""
+    """Return the time of a call as a ratio to that of a baseline.
+
+    Their loads alternate, and each runs for `seconds` in all.
+    """
     ratios, medians_ms = [], []
     for _ in range(PAIRS):
         pair = [
@@ -93,7 +96,10 @@ async def grants(options: Options) -> AsyncIterator[Figure]:
 
 
 async def _loaded(accounts: int, event_of: Callable[[int], Event]) -> tuple[int, float]:
-    """Store an event for each account of a new server. Return the memory that they take, and the time of the next start."""
+    """Store an event for each account of a new server.
+
+    Return the memory that they take, and the time of the next start.
+    """
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
         server = measured_server.start(Path(folder))
         async with AsyncClient([server.address]) as client:

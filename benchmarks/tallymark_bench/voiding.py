@@ -95,7 +95,10 @@ async def corrections(options: Options) -> AsyncIterator[Figure]:
 
 
 async def _fill_month(client: AsyncClient, count: int) -> tuple[int, int]:
-    """Store one account's events of 30 days, and some of one day again. Return the day's start, and how many events came again."""
+    """Store one account's events of 30 days, and some of one day again.
+
+    Return the day's start, and how many events came again.
+    """
     await client.metrics.create(
         MetricSchema(
             code="calls",

@@ -23,7 +23,10 @@ _AMOUNT: Final = 3_000
 
 
 async def what_if(options: Options) -> AsyncIterator[Figure]:
-    """Measure halving a plan, to which a hundredth of the accounts subscribe. Each of them has used it daily for over three months."""
+    """Measure halving a plan, to which a hundredth of the accounts subscribe.
+
+    Each of them has used it daily for over three months.
+    """
     count = options.accounts // 100
     with Server(False, start=_START, partition_count=4) as server:
         async with AsyncClient([server.address], timeout=300) as client:

@@ -1,4 +1,6 @@
-"""The soak's load, ledger and verdicts, the arguments of `tallymark bench`, and small loads of some scenarios."""
+"""The soak's load, ledger and verdicts, the arguments of `tallymark bench`, and small loads of some
+scenarios.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +124,10 @@ def test_a_soak_judges_growth_and_latency() -> None:
 
 
 def test_only_wrong_totals_fail_a_soak() -> None:
-    """A missed condition of speed or growth is only reported. Wrong or unchecked totals end the command with 1."""
+    """A missed condition of speed or growth is only reported.
+
+    Wrong or unchecked totals end the command with 1.
+    """
     slow = soak.Verdict(what="p99", wanted="1", found="2", is_met=False)
     right = soak.Verdict(what="totals", wanted="x", found="x", is_met=True, is_exact=True)
     assert soak.is_exact([slow, right])
@@ -170,7 +175,10 @@ class _Filling:
 
 
 async def test_a_soak_fills_the_memory_for_event_ids_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The load never repeats the ids that filled the memory. Without a memory budget there is nothing to fill."""
+    """The load never repeats the ids that filled the memory.
+
+    Without a memory budget there is nothing to fill.
+    """
     monkeypatch.setattr(soak, "_WATCH_S", 0)
     for memory_bytes, ids_max in ((2**30, 100 * BATCH), (-1, 0)):
         client = _Taking()
@@ -250,7 +258,9 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
     ],
 )
 async def test_callers_are_measured(name: str) -> None:
-    """Each row about keys, names, HTTP, grants, caps, plans, voids, corrections, bills, amounts and scaling has a figure, also with small loads."""
+    """Each row about keys, names, HTTP, grants, caps, plans, voids, corrections, bills, amounts and scaling
+    has a figure, also with small loads.
+    """
     options = Options(seconds=1.0, accounts=3_000, account_events=100_000)
     rows = [row async for row in SCENARIOS[name](options)]
     assert rows

@@ -45,7 +45,9 @@ def test_figures_of_two_processes_add_up() -> None:
 
 
 def test_the_report_names_everything() -> None:
-    """The table has a row for each kind and a line for each kind of error; a kind that only failed is there, too."""
+    """The table has a row for each kind and a line for each kind of error; a kind that only failed is there,
+    too.
+    """
     figures = Figures()
     figures.answered("ingest", 0.5, 1000)
     figures.failed("query", "UnavailableError TIMEOUT")

@@ -44,7 +44,9 @@ async def stored(address: str) -> int:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_a_load_counts_what_the_server_has(tmp_path: Path) -> None:
-    """Users and a generator make all their calls, none fails, and the server has every event that was counted."""
+    """Users and a generator make all their calls, none fails, and the server has every event that was
+    counted.
+    """
     report = tmp_path / "report.json"
     async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node:
         sizes = ["--seconds", 3, "--users", 4, "--accounts", 50, "--batch", 200]

@@ -79,7 +79,10 @@ class _Noting(_Memory):
 
 
 class _Shared(_Memory):
-    """A system with clients. It fails when two callers use the same client at once, unless that is the shared one."""
+    """A system with clients.
+
+    It fails when two callers use the same client at once, unless that is the shared one.
+    """
 
     def __init__(self, opened: list[_Shared]) -> None:
         super().__init__()
@@ -168,7 +171,10 @@ async def test_events_and_totals_alternate() -> None:
 
 
 async def test_each_caller_has_a_client_to_itself() -> None:
-    """The row of many clients uses all of them, each for one caller. A system without clients has one figure for both rows."""
+    """The row of many clients uses all of them, each for one caller.
+
+    A system without clients has one figure for both rows.
+    """
     (many,) = (load for load in LOADS if load.rows[-1].name == "one event a call, 64 clients")
     opened: list[_Shared] = []
     await many.measure(_Shared(opened), Workload(), SPAN)

@@ -1,7 +1,7 @@
 """Compiles the native core, for the package build (`hatch_build`) and for make when a source file changes.
 
-The system's C compiler is used if it can produce a loadable library. Otherwise the compiler from the `ziglang` package is used,
-which pyproject.toml pins.
+The system's C compiler is used if it can produce a loadable library. Otherwise the compiler from the
+`ziglang` package is used, which pyproject.toml pins.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ def find_compiler() -> list[str] | None:
 
 
 def _works(compiler: list[str]) -> bool:
-    """Return whether a compiler makes a library that this Python can load. Headers or a linker may be missing."""
+    """Return whether a compiler makes a library that this Python can load.
+
+    Headers or a linker may be missing.
+    """
     with tempfile.TemporaryDirectory() as folder:
         source, library = Path(folder, "probe.c"), Path(folder, "probe.so")
         source.write_text("#include <stdint.h>\n#include <string.h>\nint64_t probe(void) { return 42; }\n")
@@ -59,7 +62,10 @@ def _works(compiler: list[str]) -> bool:
 
 
 def zig_compiler(target: str = "") -> list[str]:
-    """Return the command of the compiler in the package `ziglang`, for a target or for this machine. Raises CompileError."""
+    """Return the command of the compiler in the package `ziglang`, for a target or for this machine.
+
+    Raises CompileError.
+    """
     if importlib.util.find_spec("ziglang") is None:
         raise CompileError("no working C compiler was found, and the ziglang package isn't installed")
     # Without a target it compiles for the very processor that it runs on.

@@ -2,8 +2,9 @@
 
 usage: python libs/core/fuzzing.py TARGET [--seconds SECONDS] [--seed SEED]
 
-libFuzzer generates the inputs if clang provides it. Otherwise a simple mutation loop runs under gcc's sanitizers. An input that
-crashes a target is saved in the target's folder in `fuzz/corpus`, with a name that starts with `found-`.
+libFuzzer generates the inputs if clang provides it. Otherwise a simple mutation loop runs under gcc's
+sanitizers. An input that crashes a target is saved in the target's folder in `fuzz/corpus`, with a name that
+starts with `found-`.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ def build_targets(
 
 
 def loop_command(program: Path, target: str, *, runs: int, seed: int, last: Path) -> list[str]:
-    """Return the command that runs mutations of a target's inputs. `last` is the file for the present input."""
+    """Return the command that runs mutations of a target's inputs.
+
+    `last` is the file for the present input.
+    """
     return [str(program), str(CORPUS), target, str(runs), str(seed), str(last)]
 
 

@@ -21,8 +21,9 @@ _TAG = os.environ.get("TALLYMARK_WHEEL_FOR", "")
 class CoreBuildHook(BuildHookInterface):
     """Compiles the core for a wheel, also an editable one.
 
-    Only Linux and macOS have servers: elsewhere the wheel is pure and has the SDK alone. TALLYMARK_CORE=0 asks for the same.
-    TALLYMARK_WHEEL_FOR asks for a wheel of another machine, by its tag in `compiling.WHEEL_TARGETS`.
+    Only Linux and macOS have servers: elsewhere the wheel is pure and has the SDK alone. TALLYMARK_CORE=0
+    asks for the same. TALLYMARK_WHEEL_FOR asks for a wheel of another machine, by its tag in
+    `compiling.WHEEL_TARGETS`.
     """
 
     def _is_wanted(self) -> bool:

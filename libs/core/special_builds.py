@@ -1,6 +1,7 @@
 """Test builds of the native core: one with gcc's sanitizers, and one with the defect switches of `defects.h`.
 
-Both builds are stored in the virtual environment, shared by all processes, and rebuilt when a source file changes.
+Both builds are stored in the virtual environment, shared by all processes, and rebuilt when a source file
+changes.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ _SANITIZERS = ("-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=und
 def sanitized_environment() -> dict[str, str]:
     """Return the environment for a Python process with the sanitized core.
 
-    Such a process ends at once, with a report on its standard error, when it reads or writes where it must not.
+    Such a process ends at once, with a report on its standard error, when it reads or writes where it must
+    not.
 
     Raises:
         CompileError: why there is no such core.

@@ -1,4 +1,6 @@
-"""Clients that two generators make from the OpenAPI document: they compile, send an event with a key, and read a filtered total."""
+"""Clients that two generators make from the OpenAPI document: they compile, send an event with a key, and
+read a filtered total.
+"""
 
 import os
 import tempfile

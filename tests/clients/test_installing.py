@@ -1,4 +1,6 @@
-"""Installations: the SDK beside other packages, at both ends of the versions that it names; the wheels; each version of Python."""
+"""Installations: the SDK beside other packages, at both ends of the versions that it names; the wheels; each
+version of Python.
+"""
 
 import os
 import platform
@@ -20,7 +22,8 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 OLDEST = [name.partition(",")[0].replace(">=", "==") for name in PROJECT["dependencies"]]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
-# The SDK, a server behind its HTTP API, and a cluster under faults: the code that depends most on asyncio's version.
+# The SDK, a server behind its HTTP API, and a cluster under faults: the code that depends most on asyncio's
+# version.
 ON_EVERY_PYTHON = [
     "libs/client",
     "libs/framing",
@@ -74,7 +77,10 @@ async def test_the_sdk_works_beside_googles_client(node, tmp_path, others):
 
 
 def check_library_of_macos(library):
-    """Assert that macOS 11 on ARM would load a library, and find each function of the core. See <mach-o/loader.h>."""
+    """Assert that macOS 11 on ARM would load a library, and find each function of the core.
+
+    See <mach-o/loader.h>.
+    """
     magic, processor, _, kind, count = struct.unpack_from("<5I", library)
     assert (magic, processor, kind) == (0xFEEDFACF, 0x0100000C, 6)  # 64 bits, ARM, a dynamic library
     commands, position = defaultdict(list), 32

@@ -1,4 +1,6 @@
-"""OpenTelemetry's SDKs for Python and Node.js, with the official OpenAI instrumentation and an agent framework. `make otel` installs them."""
+"""OpenTelemetry's SDKs for Python and Node.js, with the official OpenAI instrumentation and an agent
+framework. `make otel` installs them.
+"""
 
 import json
 import random
@@ -35,7 +37,10 @@ async def run_program(name, address, *arguments, **environment):
 
 @pytest.fixture
 async def model():
-    """Return the address of a stand-in for a model, and the tokens that it has counted. It uses each tool once."""
+    """Return the address of a stand-in for a model, and the tokens that it has counted.
+
+    It uses each tool once.
+    """
     rng, counted = random.Random(3), Counter()
 
     async def complete(request):

@@ -82,7 +82,10 @@ async def test_the_page_runs_and_prints_what_it_says(project, address, runtime):
 
 @pytest.mark.parametrize("can_require_modules", [True, False])
 async def test_the_page_runs_with_require(project, address, can_require_modules):
-    """Node 18 and Jest can't require an ES module. A Node that can has the same classes by `require` and by `import`."""
+    """Node 18 and Jest can't require an ES module.
+
+    A Node that can has the same classes by `require` and by `import`.
+    """
     flags = ["--no-experimental-require-module"]
     if await run("node", "-p", "process.features.require_module", cwd=project) != "true\n":
         flags, can_require_modules = [], False
@@ -185,7 +188,8 @@ async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
     methods = await run(
         "node",
         "-e",
-        'import("tallymark").then(({ Client }) => console.log(...Object.getOwnPropertyNames(Client.prototype)))',
+        'import("tallymark").then(({ Client }) => '
+        "console.log(...Object.getOwnPropertyNames(Client.prototype)))",
         cwd=beside_others,
     )
     types = (PACKAGE / "src/index.d.ts").read_text()

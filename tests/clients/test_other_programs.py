@@ -1,4 +1,7 @@
-"""Programs with clients of their own environments: OpenMeter's for JavaScript, and LiteLLM. `make clients` installs them."""
+"""Programs with clients of their own environments: OpenMeter's for JavaScript, and LiteLLM.
+
+`make clients` installs them.
+"""
 
 import json
 

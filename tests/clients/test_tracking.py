@@ -1,4 +1,7 @@
-"""`track`, the outbox and local takes of the JavaScript client. The Go client's tests of them run in test_go.py."""
+"""`track`, the outbox and local takes of the JavaScript client.
+
+The Go client's tests of them run in test_go.py.
+"""
 
 import contextlib
 import re

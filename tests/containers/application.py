@@ -1,7 +1,8 @@
 """An application that never repeats a call: `python application.py GATEWAY API`, with a key in TALLYMARK_KEY.
 
-The program writes and reads through the SDK and over HTTP until its input ends, and then checks the totals. Any failed call ends it with an
-error. It prints `writing` when every account has events, and at the end its figures as JSON.
+The program writes and reads through the SDK and over HTTP until its input ends, and then checks the totals.
+Any failed call ends it with an error. It prints `writing` when every account has events, and at the end its
+figures as JSON.
 """
 
 import asyncio

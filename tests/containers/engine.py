@@ -1,7 +1,7 @@
 """Containers of the locally built images: a cluster made one by one, and a compose project.
 
-Everything carries a label, so that what a killed run left behind is found and removed; and ports are published on
-127.0.0.1 alone.
+Everything carries a label, so that what a killed run left behind is found and removed; and ports are
+published on 127.0.0.1 alone.
 """
 
 import asyncio
@@ -123,7 +123,9 @@ class Container(DockerContainer):
 
     @property
     def health(self) -> str:
-        """What its health check says: "healthy", "unhealthy", "starting"; "" for a container that isn't running."""
+        """What its health check says: "healthy", "unhealthy", "starting"; "" for a container that isn't
+        running.
+        """
         container = self.get_wrapped_container()
         container.reload()
         state = container.attrs["State"]

@@ -1,6 +1,7 @@
 """A pod of the manifests as containers: the work of a kubelet, for the fields that the manifests use.
 
-As in Kubernetes, an idle container holds the pod's address, and the role is the first process of a second container.
+As in Kubernetes, an idle container holds the pod's address, and the role is the first process of a second
+container.
 """
 
 import asyncio
@@ -155,7 +156,10 @@ class Pod:
         return found
 
     async def delete(self) -> None:
-        """End the pod as Kubernetes does. The role must end by itself within the grace period, with status 0."""
+        """End the pod as Kubernetes does.
+
+        The role must end by itself within the grace period, with status 0.
+        """
         self.is_ending = True
         await asyncio.to_thread(self._end)
 

@@ -1,4 +1,6 @@
-"""The manifests at work: the controllers of StatefulSets and Deployments, and services, on a network of containers."""
+"""The manifests at work: the controllers of StatefulSets and Deployments, and services, on a network of
+containers.
+"""
 
 import asyncio
 import contextlib
@@ -37,7 +39,9 @@ class Kubernetes:
                     group.create_task(self._add(workload, f"{name}-{number}", image))
 
     async def upgrade(self, image: str) -> None:
-        """Replace the pods of all roles as `kubectl apply` would: the roles at the same time, and in each the last pod first."""
+        """Replace the pods of all roles as `kubectl apply` would: the roles at the same time, and in each the
+        last pod first.
+        """
 
         async def roll(pods: list[Pod]) -> None:
             for pod in sorted(pods, key=lambda pod: pod.name, reverse=True):
@@ -109,7 +113,10 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 @contextlib.asynccontextmanager
 async def kubernetes(image: str, secrets: dict[str, dict[str, str]]):
-    """Yield the installed manifests, with all pods available. After a failure the containers stay, for their logs."""
+    """Yield the installed manifests, with all pods available.
+
+    After a failure the containers stay, for their logs.
+    """
     remove_leftovers()
     with connected() as client:
         network = client.networks.create("tallymark-test-pods", labels={LABEL: "1"})

@@ -1,7 +1,8 @@
 """What every cluster must be able to do: the README's quickstart, writes and reads through every node.
 
-A `Ledger` writes without a pause and knows exactly what the totals must be: each event has an id and is passed to
-`ingest` until there is a definite answer, so in the end every event is stored once, or something is wrong.
+A `Ledger` writes without a pause and knows exactly what the totals must be: each event has an id and is
+passed to `ingest` until there is a definite answer, so in the end every event is stored once, or something is
+wrong.
 """
 
 import asyncio

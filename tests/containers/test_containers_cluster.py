@@ -35,8 +35,8 @@ async def test_quickstart_and_failover() -> None:
             await wait_until(lambda: ledger.all_beyond(marks), "events with the store back")
         await ledger.check()
 
-        # What the others acknowledged while it was down is with the one that was killed, too: without one of them
-        # it is needed for a majority.
+        # What the others acknowledged while it was down is with the one that was killed, too: without one of
+        # them it is needed for a majority.
         other = next(name for name in made.stores if name != victim.alias)
         made.stores[other].kill()
         await ledger.check()
@@ -44,7 +44,9 @@ async def test_quickstart_and_failover() -> None:
 
 @pytest.mark.timeout(600)
 async def test_leader_that_is_paused_or_cut_off() -> None:
-    """A leader that stands still, or reaches nobody, for longer than its lease: others take over, and it follows."""
+    """A leader that stands still, or reaches nobody, for longer than its lease: others take over, and it
+    follows.
+    """
     async with cluster() as made:
         ledger = Ledger(made.addresses, accounts_of_partitions(PARTITIONS))
         async with ledger.writing():

@@ -28,7 +28,9 @@ PARTITIONS = 12
 
 @pytest.mark.timeout(600)
 async def test_compose_comes_up_and_survives_members() -> None:
-    """The smoke test; then an etcd member, a store, a query node and an alerts instance go while events flow, and come back."""
+    """The smoke test; then an etcd member, a store, a query node and an alerts instance go while events flow,
+    and come back.
+    """
     async with compose() as project:
         assert sorted(project.states()) == SERVICES
         await smoke(project.addresses)

@@ -1,4 +1,6 @@
-"""The Kubernetes manifests, run as containers: the steps of their guide, replaced pods, and an upgrade under load."""
+"""The Kubernetes manifests, run as containers: the steps of their guide, replaced pods, and an upgrade under
+load.
+"""
 
 import asyncio
 import base64

@@ -1,4 +1,6 @@
-"""The README's two lines for a laptop: the image serves the quickstart to the host, and a volume keeps the data."""
+"""The README's two lines for a laptop: the image serves the quickstart to the host, and a volume keeps the
+data.
+"""
 
 import contextlib
 import re

@@ -1,6 +1,7 @@
-"""Real hosts run an application with an outbox. Readers hang up, workers are recycled and killed, and the server goes away.
+"""Real hosts run an application with an outbox.
 
-Every unit that the application's own journal has counts once, but for requests in flight at a kill. No share or reservation stays held.
+Readers hang up, workers are recycled and killed, and the server goes away. Every unit that the application's
+own journal has counts once, but for requests in flight at a kill. No share or reservation stays held.
 """
 
 import asyncio
@@ -25,8 +26,8 @@ BIN = Path(sys.executable).parent
 EXPRESS = Path(__file__).parents[2] / ".clients/node_modules/express"
 ACCOUNTS = ("acme", "globex")
 RELEASED_S = 25  # after a worker's end
-# Node's primary keeps a connection that it has passed to a killed worker, so its callers give up. The other hosts' callers
-# wait: their connections stay in the backlog while new workers start, and are served then.
+# Node's primary keeps a connection that it has passed to a killed worker, so its callers give up. The other
+# hosts' callers wait: their connections stay in the backlog while new workers start, and are served then.
 NODE_TIMEOUT_S = 5
 
 UVICORN = "uvicorn --port {port} --workers 3 --limit-max-requests 60 --no-access-log "
@@ -119,7 +120,10 @@ class Traffic:
 
     @contextlib.asynccontextmanager
     async def stream(self):
-        """Read the start of a stream, and hang up at the block's end. Wait until the application has noticed."""
+        """Read the start of a stream, and hang up at the block's end.
+
+        Wait until the application has noticed.
+        """
         while True:
             request = str(next(self._numbers))
             with contextlib.suppress(OSError, asyncio.IncompleteReadError):  # the worker is being recycled
@@ -218,7 +222,8 @@ async def test_every_served_unit_counts_once(host, tmp_path):
             )
             requests, tracked, used = await counted()
     print(
-        f"{host}: served {served}, in flight {in_flight}, taken {requests}, tracked {tracked}, tokens {used} of {tokens}"
+        f"{host}: served {served}, in flight {in_flight}, taken {requests}, tracked {tracked}, tokens {used} "
+        f"of {tokens}"
     )
     assert len({*traffic.workers}) > 4, "workers were recycled"
     assert used == tokens >= 4

@@ -1,9 +1,11 @@
-"""A load that crosses thousands of thresholds, with subscribers whose alerts are compared with the log at the end.
+"""A load that crosses thousands of thresholds, with subscribers whose alerts are compared with the log at the
+end.
 
-`Spending` sends events, each with an id, until every one is acknowledged, so that the log's content is known at the
-end. The expected crossings are then computed in plain Python, event by event. `Follower` is a subscriber in this
-process that crashes now and then and goes on from saved offsets; `FollowerProcess` is a process that is killed. Each
-life of a follower must have got a run of alerts without a gap, and all lives together all alerts.
+`Spending` sends events, each with an id, until every one is acknowledged, so that the log's content is known
+at the end. The expected crossings are then computed in plain Python, event by event. `Follower` is a
+subscriber in this process that crashes now and then and goes on from saved offsets; `FollowerProcess` is a
+process that is killed. Each life of a follower must have got a run of alerts without a gap, and all lives
+together all alerts.
 """
 
 import asyncio
@@ -154,7 +156,9 @@ class Spending:
                 await asyncio.sleep(POLL_SECONDS)
 
     async def crossings(self, client: AsyncClient) -> list[Crossing]:
-        """Return the crossings of the events in the log, after checking that these are the sent ones, each once."""
+        """Return the crossings of the events in the log, after checking that these are the sent ones, each
+        once.
+        """
         crossings: list[Crossing] = []
         numbers: list[str] = []
         for account in range(ACCOUNTS):
@@ -214,7 +218,9 @@ class Expected:
         ]
 
     def check(self, name: str, wanted: list[tuple[int, int, str]], lives: list[Life]) -> None:
-        """Check that each life got a run of alerts in order without a gap, and all lives together every alert."""
+        """Check that each life got a run of alerts in order without a gap, and all lives together every
+        alert.
+        """
         by_partition = defaultdict(list)
         for alert in wanted:
             by_partition[alert[0]].append(alert)

@@ -1,8 +1,8 @@
 """A real cluster on this machine: etcd, stores, gateways, a query node and alerts, each in its own process.
 
-It uses a loopback address that only this test process has, so that every port stays free while its process is down.
-In a `network.Network` each part has its own network namespace, so that they can be cut off from one another. The
-settings make rare events frequent: new log segments, checkpoints.
+It uses a loopback address that only this test process has, so that every port stays free while its process is
+down. In a `network.Network` each part has its own network namespace, so that they can be cut off from one
+another. The settings make rare events frequent: new log segments, checkpoints.
 """
 
 import asyncio
@@ -163,8 +163,8 @@ class Cluster:
         """Start all processes, and wait until every partition takes writes."""
         if not self.embedded:
             await self.etcd.start()
-        # Stores start first, as in practice: the others wait a minute for them, and a first start compiles for
-        # longer.
+        # Stores start first, as in practice: the others wait a minute for them, and a first start compiles
+        # for longer.
         for roles in (self.stores, [*self.gateways, self.query, *self.alerts]):
             for process in roles:
                 process.spawn()
@@ -267,10 +267,11 @@ class Cluster:
             raise AssertionError(f"the copies don't become equal: {state}") from None
 
     async def check_replicas(self) -> None:
-        """Check that all copies have the same state at the same offset, and that a recount of a whole log gives it, too.
+        """Check that all copies have the same state at the same offset, and that a recount of a whole log
+        gives it, too.
 
-        No event may be sent meanwhile. If a leadership changes between two calls, the copies differ by the record
-        that begins the epoch; then all are asked again.
+        No event may be sent meanwhile. If a leadership changes between two calls, the copies differ by the
+        record that begins the epoch; then all are asked again.
         """
         try:
             async with asyncio.timeout(WAIT_SECONDS_MAX):

@@ -1,9 +1,9 @@
 """Clients of a cluster under faults, and the comparison of all its answers with their receipts.
 
-Four kinds of caller share one `Ledger`. Some survive every fault inside a long call. Some give up soon, and come back
-with the same events or with `retry()`. One, below the SDK, sends the bytes of new and older chunks through either
-gateway. One reads totals all the time. In the end everything is resolved: a chunk without an answer is sent again
-under its identity until it has one, so that the total of each account is known exactly.
+Four kinds of caller share one `Ledger`. Some survive every fault inside a long call. Some give up soon, and
+come back with the same events or with `retry()`. One, below the SDK, sends the bytes of new and older chunks
+through either gateway. One reads totals all the time. In the end everything is resolved: a chunk without an
+answer is sent again under its identity until it has one, so that the total of each account is known exactly.
 """
 
 import asyncio
@@ -136,7 +136,10 @@ class Repeater:
 
 
 class Reader:
-    """Reads running totals all the time. A total has all events acknowledged before the read, and never goes back."""
+    """Reads running totals all the time.
+
+    A total has all events acknowledged before the read, and never goes back.
+    """
 
     def __init__(self, cluster: Cluster, ledger: Ledger, seed: int) -> None:
         self._addresses = cluster.addresses

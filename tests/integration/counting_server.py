@@ -1,8 +1,8 @@
 """The `tallymark` command in a process that counts how often its main thread runs each function.
 
-It is called as `counting_server.py FILE ARGUMENTS…`. SIGUSR1 begins a count. SIGUSR2 ends it, and writes the profile to
-FILE. The process confirms each signal by a line on its standard output. It writes the line at once: `print` fails where a
-signal interrupts another `print`.
+It is called as `counting_server.py FILE ARGUMENTS…`. SIGUSR1 begins a count. SIGUSR2 ends it, and writes the
+profile to FILE. The process confirms each signal by a line on its standard output. It writes the line at
+once: `print` fails where a signal interrupts another `print`.
 """
 
 import cProfile

@@ -1,7 +1,7 @@
 """The `tallymark` command in a process that kills itself before each change that an operation makes, once.
 
-It is called as `dying_at_steps.py FILE ARGUMENTS…`. While FILE exists, it lists the steps at which earlier lives have died. Leases are
-short, so that the next life takes over soon.
+It is called as `dying_at_steps.py FILE ARGUMENTS…`. While FILE exists, it lists the steps at which earlier
+lives have died. Leases are short, so that the next life takes over soon.
 """
 
 import hashlib

@@ -1,11 +1,11 @@
 """The `tallymark` command in a process that kills itself at a chosen step of its writing files.
 
-It is called as `dying_server.py FILE ARGUMENTS…`. Once FILE has a number of steps and a pattern of paths, the process
-dies that many steps after it starts to open a matching path. A test could not hit such short moments from outside. A
-step is an event of the interpreter's audit hooks, so the product's code runs unchanged.
+It is called as `dying_server.py FILE ARGUMENTS…`. Once FILE has a number of steps and a pattern of paths, the
+process dies that many steps after it starts to open a matching path. A test could not hit such short moments
+from outside. A step is an event of the interpreter's audit hooks, so the product's code runs unchanged.
 
-With FINAL_ROWS set, archived files with more than half of that many rows are final, and go to the archive's home at
-once. The product's own number is some millions.
+With FINAL_ROWS set, archived files with more than half of that many rows are final, and go to the archive's
+home at once. The product's own number is some millions.
 """
 
 import fnmatch

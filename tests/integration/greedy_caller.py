@@ -1,6 +1,7 @@
 """A program that takes as much of one of a test server's resources as it can, until it is killed.
 
-Usage: greedy_caller.py GREED CREDENTIAL ADDRESSES, where ADDRESSES is JSON. It prints a line once it has begun.
+Usage: greedy_caller.py GREED CREDENTIAL ADDRESSES, where ADDRESSES is JSON. It prints a line once it has
+begun.
 """
 
 import asyncio
@@ -38,7 +39,10 @@ _ids = itertools.count(1)
 
 
 class Greed(NamedTuple):
-    """What each connection sends at first, and what it then sends for ever. A closed connection is opened again."""
+    """What each connection sends at first, and what it then sends for ever.
+
+    A closed connection is opened again.
+    """
 
     port: str
     connections: int

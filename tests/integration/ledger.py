@@ -1,12 +1,12 @@
 """The outcomes that clients were told, compared with the server's later answers.
 
-A `Ledger` makes events, each with its own value, so that stored events can be told apart. It keeps each event's
-outcome by the receipts, and compares it with all later answers of the server. A `Load` runs clients against a server
-and survives its deaths as an application would: by `retry()`, or by passing the same events again. A `Repeater` sends
-the bytes of chunks again and again, and expects the first answer each time.
+A `Ledger` makes events, each with its own value, so that stored events can be told apart. It keeps each
+event's outcome by the receipts, and compares it with all later answers of the server. A `Load` runs clients
+against a server and survives its deaths as an application would: by `retry()`, or by passing the same events
+again. A `Repeater` sends the bytes of chunks again and again, and expects the first answer each time.
 
-A **fact** is one thing that happened (account, metric, value, operation). An **entry** is one event object that
-reports it. A fact with an event id may have several entries, of which exactly one is to be stored.
+A **fact** is one thing that happened (account, metric, value, operation). An **entry** is one event object
+that reports it. A fact with an event id may have several entries, of which exactly one is to be stored.
 """
 
 import asyncio

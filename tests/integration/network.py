@@ -1,8 +1,9 @@
-"""A separate network, in which parts of a cluster can be cut off from one another, also in one direction only.
+"""A separate network, in which parts of a cluster can be cut off from one another, also in one direction
+only.
 
-Each part is in a network namespace with one address. A bridge in another namespace joins them, where the rules of the
-machine's own firewall don't apply. This process takes part through one interface, and keeps all its others. The
-addresses are from the range reserved for such tests, and are routed nowhere.
+Each part is in a network namespace with one address. A bridge in another namespace joins them, where the
+rules of the machine's own firewall don't apply. This process takes part through one interface, and keeps all
+its others. The addresses are from the range reserved for such tests, and are routed nowhere.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Processes that a test starts, halts, kills and starts again: etcd, and roles of a cluster.
 
-A process's output goes to a file. It is ready when the file has its `ready` line, and it never blocks on an unread
-pipe. Every wait has a limit, and fails with the end of the output.
+A process's output goes to a file. It is ready when the file has its `ready` line, and it never blocks on an
+unread pipe. Every wait has a limit, and fails with the end of the output.
 """
 
 import asyncio
@@ -132,8 +132,8 @@ class Process:
     def halt(self) -> None:
         """Stop the process in the middle of its work. It keeps its connections."""
         os.kill(self.pid, signal.SIGSTOP)
-        # The signal stops one thread after the other, and until all are stopped, the process may still write or
-        # answer. It need not be a child of this process.
+        # The signal stops one thread after the other, and until all are stopped, the process may still write
+        # or answer. It need not be a child of this process.
         for _ in range(int(STOP_SECONDS_MAX * 1_000)):
             if _is_halted(self.pid):
                 break

@@ -1,15 +1,17 @@
 """Processes of this project's programs that start in no time, because everything is already imported.
 
-A process of `python -m tallymark_node.main` spends most of its start on importing modules. Tests that kill and start
-servers again and again would do little else. So a **nursery** does that once: a process with one thread that has loaded
-everything and started nothing, and forks for each start. A forked process has its own pid, descriptors, environment, arguments and memory, and runs the program
-from its first line in its own `__main__`.
+A process of `python -m tallymark_node.main` spends most of its start on importing modules. Tests that kill
+and start servers again and again would do little else. So a **nursery** does that once: a process with one
+thread that has loaded everything and started nothing, and forks for each start. A forked process has its own
+pid, descriptors, environment, arguments and memory, and runs the program from its first line in its own
+`__main__`.
 
-The nursery forks a **keeper** for each process, and the keeper forks the process itself, waits for its end and
-reports it. `ReadyMade` has the parts of `subprocess.Popen` that tests need. The nursery ends when the socket to this
-process closes. Where a process can't go on after a fork, `ReadyMade` starts a new interpreter.
+The nursery forks a **keeper** for each process, and the keeper forks the process itself, waits for its end
+and reports it. `ReadyMade` has the parts of `subprocess.Popen` that tests need. The nursery ends when the
+socket to this process closes. Where a process can't go on after a fork, `ReadyMade` starts a new interpreter.
 
-`test_cluster_cuts` and the tests of the command, of the README and of the examples start programs as a user does.
+`test_cluster_cuts` and the tests of the command, of the README and of the examples start programs as a user
+does.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A real `tallymark dev` process: started, killed, stopped, and asked through the store's own calls.
 
-It listens on a loopback address that only this test process uses, so its port stays free while it is down: other
-programs on 127.0.0.1 can't take the port, and a client can't connect to itself there. macOS has only 127.0.0.1, so there
-the ports are the test process's own.
+It listens on a loopback address that only this test process uses, so its port stays free while it is down:
+other programs on 127.0.0.1 can't take the port, and a client can't connect to itself there. macOS has only
+127.0.0.1, so there the ports are the test process's own.
 """
 
 import asyncio
@@ -50,7 +50,9 @@ def own_host() -> str:
 
 
 def own_port(usual: int) -> int:
-    """Return a port for `own_host`: the usual one, or on a shared address a free one below those that the system hands out."""
+    """Return a port for `own_host`: the usual one, or on a shared address a free one below those that the
+    system hands out.
+    """
     while not IS_LINUX:
         port = 10_000 + os.getpid() % 200 * 100 + next(_ports) % 100
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
@@ -132,7 +134,9 @@ class Server:
         self._port = int(self.address.rsplit(":", 1)[1])
 
     async def die_writing(self, pattern: str, steps: int) -> None:
-        """Let the server kill itself this many steps after it starts to open a matching file, and wait for its end."""
+        """Let the server kill itself this many steps after it starts to open a matching file, and wait for
+        its end.
+        """
         order = self._death.with_suffix(".new")
         order.write_text(f"{steps} {pattern}")
         order.rename(self._death)
@@ -184,8 +188,8 @@ class Server:
     async def check_digests(self, partitions: int = PARTITIONS) -> list[str]:
         """Check that each partition's state equals a recount of its log; return the digests.
 
-        The digests lack their last part, that of the log's histories, because each start of `dev` begins a new one.
-        If a log was dropped below the archive's end, the store can't recount it, and must say so.
+        The digests lack their last part, that of the log's histories, because each start of `dev` begins a
+        new one. If a log was dropped below the archive's end, the store can't recount it, and must say so.
         """
         digests = []
         async with self.peer() as peer, asyncio.timeout(WAIT_SECONDS_MAX):

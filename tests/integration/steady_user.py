@@ -1,7 +1,8 @@
-"""A program that sends an event and reads a total, again and again, and says at the end how long the slowest requests took.
+"""A program that sends an event and reads a total, again and again, and says at the end how long the slowest
+requests took.
 
-Arguments: the API's address, a key, and the server's process id. It ends with its standard input. Time for which the server, or this program,
-waited for a processor that other programs of the machine had is left out.
+Arguments: the API's address, a key, and the server's process id. It ends with its standard input. Time for
+which the server, or this program, waited for a processor that other programs of the machine had is left out.
 """
 
 import http.client

@@ -1,7 +1,8 @@
-"""Instances of the alerts role, leaders and gateways killed under a load that crosses thousands of thresholds.
+"""Instances of the alerts role, leaders and gateways killed under a load that crosses thousands of
+thresholds.
 
-This tests ALERT-1 from outside: each crossing in the log has exactly one alert, and every subscriber, however often
-it has crashed, has seen each alert at least once, in order within each partition.
+This tests ALERT-1 from outside: each crossing in the log has exactly one alert, and every subscriber, however
+often it has crashed, has seen each alert at least once, in order within each partition.
 """
 
 import asyncio
@@ -39,7 +40,9 @@ async def victims(cluster: Cluster, rng: random.Random) -> list:
 
 
 async def test_nothing_is_missed_whatever_dies(tmp_path):
-    """Alerts instances, leaders, gateways and subscribers are killed, and every alert is still seen, in order."""
+    """Alerts instances, leaders, gateways and subscribers are killed, and every alert is still seen, in
+    order.
+    """
     rng = random.Random(1)
     cluster = Cluster(tmp_path, alerts=2)
     process = FollowerProcess(tmp_path, cluster.addresses)

@@ -1,6 +1,8 @@
-"""Webhooks to receivers that fail, hang, reset, answer 500 or are away, while instances and leaders are killed.
+"""Webhooks to receivers that fail, hang, reset, answer 500 or are away, while instances and leaders are
+killed.
 
-In the end every receiver has every alert of its filter, signed and as the log says; no alert is a dead letter.
+In the end every receiver has every alert of its filter, signed and as the log says; no alert is a dead
+letter.
 """
 
 import asyncio
@@ -23,7 +25,9 @@ SETTINGS = {"webhook_allow_private": True, "webhook_retry_s": 0.05}
 
 
 async def test_every_receiver_ends_with_every_alert(tmp_path):
-    """All alerts arrive at receivers of all kinds, one of them away at first, while instances and leaders are killed."""
+    """All alerts arrive at receivers of all kinds, one of them away at first, while instances and leaders are
+    killed.
+    """
     rng = random.Random(1)
     cluster = Cluster(tmp_path, alerts=2, settings=SETTINGS)
     late = Receiver("good", "", 9)

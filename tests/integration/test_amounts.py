@@ -1,4 +1,5 @@
-"""Minima, averages and amounts over time against a count with exact fractions: live, after a kill, and from the archive.
+"""Minima, averages and amounts over time against a count with exact fractions: live, after a kill, and from
+the archive.
 
 Each account of a metric has a random history, with late, equal-timed, voided and re-sent events.
 """
@@ -207,7 +208,10 @@ async def wait_archived(server):
     [(0, 3, True), *(pytest.param(seed, 50, False, marks=pytest.mark.long) for seed in range(1, 11))],
 )
 async def test_random_histories_are_counted_exactly(tmp_path, seed, accounts, spills):
-    """Ten seeds of ten metrics with 50 accounts each make 5,000 histories. With `spills`, cells lie in files in the end."""
+    """Ten seeds of ten metrics with 50 accounts each make 5,000 histories.
+
+    With `spills`, cells lie in files in the end.
+    """
     rng, server = random.Random(seed), Server(tmp_path / "data", log=tmp_path / "server.log")
     try:
         await server.start()

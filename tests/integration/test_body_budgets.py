@@ -1,7 +1,8 @@
-"""Every route that reads a body gets bodies that are small when packed, and wide, deep or repetitive when unpacked.
+"""Every route that reads a body gets bodies that are small when packed, and wide, deep or repetitive when
+unpacked.
 
-The bodies are made from the route's example in the test of rights, so a new route is covered by itself. Three are sent at once, to a
-server that is killed at 1 GiB, while another caller stores events.
+The bodies are made from the route's example in the test of rights, so a new route is covered by itself. Three
+are sent at once, to a server that is killed at 1 GiB, while another caller stores events.
 """
 
 import gzip
@@ -161,7 +162,10 @@ def timed(server, method, path, body, headers):
 
 
 def send_at_once(server, name, media, body):
-    """Send a body several times at once. Return the statuses, the longest time, and that of another caller's events meanwhile."""
+    """Send a body several times at once.
+
+    Return the statuses, the longest time, and that of another caller's events meanwhile.
+    """
     method, _, path = name.partition(" ")
     path = RULES[name].query or path
     packed, headers = gzip.compress(body, 1), {"Content-Type": media, "Content-Encoding": "gzip"}
@@ -214,12 +218,16 @@ def test_an_export_in_protobuf_is_answered_within_the_memory(server, name):
 @pytest.mark.long
 @pytest.mark.parametrize("name", WITH_BODY)
 def test_a_body_is_answered_soon_while_others_go_on(server, name):
-    """A body that is stored, item by item, asks for the work of as many real items. Only the others' wait is bounded then."""
+    """A body that is stored, item by item, asks for the work of as many real items.
+
+    Only the others' wait is bounded then.
+    """
     slow = []
     for kind, media, body in bodies(name):
         statuses, seconds, waited = send_at_once(server, name, media, body)
         print(
-            f"{name}: {kind}: {statuses} in {seconds:.2f} s, others {waited:.2f} s, peak {server.peak >> 20} MiB"
+            f"{name}: {kind}: {statuses} in {seconds:.2f} s, others {waited:.2f} s, peak {server.peak >> 20} "
+            "MiB"
         )
         assert max(statuses) < 500, kind
         is_usage = (kind.startswith("equal items") or "/v1/customers" in name) and max(statuses) < 300

@@ -1,4 +1,6 @@
-"""Callers use accounts with members and caps while leaders are killed and windows turn, against an independent count."""
+"""Callers use accounts with members and caps while leaders are killed and windows turn, against an
+independent count.
+"""
 
 import asyncio
 import random
@@ -22,7 +24,10 @@ CAPS = [
 
 
 async def test_no_cap_is_passed_and_no_call_is_refused_while_there_is_room(tmp_path, record_property):
-    """The calls and the rules are those of the simulator's profile `caps`. Half of the accounts can reach their hard limit."""
+    """The calls and the rules are those of the simulator's profile `caps`.
+
+    Half of the accounts can reach their hard limit.
+    """
     limits = [10**6 if account % 2 else 200 for account in range(ACCOUNTS)]
     callers = Callers(random.Random(1), lambda: [time.time_ns()], CAPS, limits=limits, members=MEMBERS)
     is_over = asyncio.Event()

@@ -1,8 +1,9 @@
-"""A real cluster that archives all the time and drops its logs, while processes are killed and lose their disks.
+"""A real cluster that archives all the time and drops its logs, while processes are killed and lose their
+disks.
 
-After each fault everything is read again and compared with the receipts, as in `test_cluster_faults`; by then most
-events are in archives only. A store that has lost its disk gets snapshots with their archived files, because the
-other stores' logs have dropped these events.
+After each fault everything is read again and compared with the receipts, as in `test_cluster_faults`; by then
+most events are in archives only. A store that has lost its disk gets snapshots with their archived files,
+because the other stores' logs have dropped these events.
 """
 
 import asyncio

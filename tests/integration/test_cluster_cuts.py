@@ -1,7 +1,7 @@
 """Cuts in the network between stores, and between a leader and etcd, in one or both directions, under load.
 
-A store that is cut off from a majority loses its leaderships, even if it still has their keys. Stores that reach a
-majority take writes. After each cut has healed, everything holds that `test_cluster_faults` checks.
+A store that is cut off from a majority loses its leaderships, even if it still has their keys. Stores that
+reach a majority take writes. After each cut has healed, everything holds that `test_cluster_faults` checks.
 """
 
 import pytest

@@ -1,9 +1,9 @@
 """Real processes of a cluster are killed, halted, restarted, and lose their disks, under load.
 
-After each fault: no acknowledged event is lost, moved or doubled; every total equals the acknowledged events; no read
-has shown less than was acknowledged before it; no call with a long timeout has failed; and all copies of a partition
-have the same state, which equals a recount of their logs. These are invariants LOG-1, LOG-2, DEDUP-1, FOLD-1, READ-1
-and LIVE-1, from outside.
+After each fault: no acknowledged event is lost, moved or doubled; every total equals the acknowledged events;
+no read has shown less than was acknowledged before it; no call with a long timeout has failed; and all copies
+of a partition have the same state, which equals a recount of their logs. These are invariants LOG-1, LOG-2,
+DEDUP-1, FOLD-1, READ-1 and LIVE-1, from outside.
 """
 
 import asyncio

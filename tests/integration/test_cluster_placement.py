@@ -1,7 +1,7 @@
 """`tallymark cluster` moves copies and leaderships while clients write and read, with real processes.
 
-There are four stores for three copies of each partition. Whatever moves, no call with a long timeout fails, and no
-acknowledged event is lost or doubled. A drained store ends empty, and a new one gets its share.
+There are four stores for three copies of each partition. Whatever moves, no call with a long timeout fails,
+and no acknowledged event is lost or doubled. A drained store ends empty, and a new one gets its share.
 """
 
 import asyncio
@@ -68,7 +68,9 @@ class PlacedCluster(Cluster):
             raise AssertionError(f"{node_id} still has {held}") from None
 
     async def check_replicas(self) -> None:
-        """Check that the members of each partition have the same state at the same offset, and it is what logs say."""
+        """Check that the members of each partition have the same state at the same offset, and it is what
+        logs say.
+        """
         info = await self.wait_info(lambda info: all(item.is_settled for item in info.partitions))
         for item in info.partitions:
             assert len(item.members) == COPIES
@@ -81,7 +83,10 @@ class PlacedCluster(Cluster):
             assert None not in states
 
     async def state(self, partition: int, node_id: str) -> tuple[int, str] | None:
-        """Return offset and digest of a copy; None while it can't give them. A recount of its log must give the same."""
+        """Return offset and digest of a copy; None while it can't give them.
+
+        A recount of its log must give the same.
+        """
         try:
             async with self.peer(self.store(node_id).address) as peer:
                 state = await peer.call(StoreDigest(partition), PartitionStatus)
@@ -123,7 +128,9 @@ def assert_even(info: ClusterInfo, count: int) -> None:
 
 
 async def test_copies_move_under_load(world):
-    """No call fails while every store gets its share, one is drained and added again, and one is killed and replaced."""
+    """No call fails while every store gets its share, one is drained and added again, and one is killed and
+    replaced.
+    """
     cluster = world.cluster
     async with world.load():
         await cluster.tally("rebalance")

@@ -52,7 +52,9 @@ def cluster(tmp_path, monkeypatch):
 
 
 async def test_a_backup_becomes_a_cluster(server, cluster, tmp_path):
-    """The cluster has the server's metrics, totals and remembered ids, and in the end three copies of each partition."""
+    """The cluster has the server's metrics, totals and remembered ids, and in the end three copies of each
+    partition.
+    """
     await server.start()
     async with AsyncClient([server.address]) as client:
         for code in ("old", "gone", "kept"):

@@ -36,7 +36,10 @@ async def expect_damage(coroutine: object) -> UnavailableError:
 
 
 async def test_a_partition_found_damaged_by_a_read_is_refused_from_then_on(tmp_path: Path) -> None:
-    """The read's error names the file. Totals, appends and the next start fail, too; other partitions serve."""
+    """The read's error names the file.
+
+    Totals, appends and the next start fail, too; other partitions serve.
+    """
     settings = Settings(port=0, data_dir=str(tmp_path))
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await client.metrics.create(MetricSchema(code="m"))

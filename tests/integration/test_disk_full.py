@@ -1,7 +1,7 @@
 """A full log or disk under load: writes get back-pressure, reads go on, and no event is lost.
 
-The log's own limit can be tested everywhere. A full disk is a small tmpfs, if the machine allows mounting one;
-otherwise that test uses the log's limit, too.
+The log's own limit can be tested everywhere. A full disk is a small tmpfs, if the machine allows mounting
+one; otherwise that test uses the log's limit, too.
 """
 
 import asyncio
@@ -87,8 +87,8 @@ class Filler:
                 except (BackpressureError, UnavailableError) as error:
                     refusal = error
                 if refusal is not None:
-                    # There is no room yet. Or, after a restart, there is no connection yet, because the client was
-                    # backing off.
+                    # There is no room yet. Or, after a restart, there is no connection yet, because the
+                    # client was backing off.
                     assert refusal.retriable
                     continue
                 assert receipt.n_stored == ACCOUNTS
@@ -220,7 +220,9 @@ async def test_a_full_disk(small):
 
 
 async def test_killed_on_a_full_disk(small):
-    """A server started on a full disk serves at least reads, and loses no event; with room, everything goes on."""
+    """A server started on a full disk serves at least reads, and loses no event; with room, everything goes
+    on.
+    """
     server, make_room = small
     if make_room is None:
         limit_log(server)
@@ -244,7 +246,10 @@ async def test_killed_on_a_full_disk(small):
 
 
 async def test_started_on_a_disk_that_others_have_filled(small):
-    """To the last byte, and they take whatever gets free. Reads go on from the start, and writes once there is room."""
+    """To the last byte, and they take whatever gets free.
+
+    Reads go on from the start, and writes once there is room.
+    """
     server, make_room = small
     if make_room is None:
         pytest.skip("this machine lets nobody mount a small file system")

@@ -1,8 +1,8 @@
 """The way of an event and of a running total stays short: few Python functions run for one call.
 
-Each function costs time, but too little for a test to measure. So a profiler counts the functions, in the server and in the
-SDK. Only functions that run in every short round of calls count. Work in the background, such as the fold, checkpoints and
-telemetry, is missing in some rounds, even on a busy machine.
+Each function costs time, but too little for a test to measure. So a profiler counts the functions, in the
+server and in the SDK. Only functions that run in every short round of calls count. Work in the background,
+such as the fold, checkpoints and telemetry, is missing in some rounds, even on a busy machine.
 """
 
 import asyncio
@@ -146,11 +146,15 @@ async def count_functions(server: CountingServer) -> dict[tuple[str, str], Funct
 
 
 def test_few_functions_run_for_a_call(counting_server):
-    """No call needs over a tenth more functions than its bound. A failure lists all functions of the call, by file."""
+    """No call needs over a tenth more functions than its bound.
+
+    A failure lists all functions of the call, by file.
+    """
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         found = runner.run(count_functions(counting_server))
     longer = [
-        f"{what}: {functions.total()} functions in the {where}, over {ROOM} × {BOUNDS[what, where]}:\n{listed(functions)}"
+        f"{what}: {functions.total()} functions in the {where}, over {ROOM} × "
+        f"{BOUNDS[what, where]}:\n{listed(functions)}"
         for (what, where), functions in found.items()
         if functions.total() > ROOM * BOUNDS[what, where]
     ]

@@ -85,7 +85,9 @@ async def send(address, request):
 
 
 async def go_on(requests, is_over):
-    """Make the requests again and again; return by name how long the slowest took, or infinity if one has failed."""
+    """Make the requests again and again; return by name how long the slowest took, or infinity if one has
+    failed.
+    """
     slowest = dict.fromkeys(requests, 0.0)
     while not is_over.done():
         for name, request in requests.items():

@@ -1,4 +1,6 @@
-"""What one caller asks for costs the others nothing: heavy requests, with the server's memory bounded, while another program goes on."""
+"""What one caller asks for costs the others nothing: heavy requests, with the server's memory bounded, while
+another program goes on.
+"""
 
 import contextlib
 import gzip

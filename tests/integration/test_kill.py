@@ -1,4 +1,6 @@
-"""A real server is killed at random moments, under load: exactly the acknowledged events are there, each once."""
+"""A real server is killed at random moments, under load: exactly the acknowledged events are there, each
+once.
+"""
 
 import asyncio
 import contextlib

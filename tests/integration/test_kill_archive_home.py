@@ -1,4 +1,6 @@
-"""A real server is killed at each step of copying its archive to its home, and all raw events can still be read."""
+"""A real server is killed at each step of copying its archive to its home, and all raw events can still be
+read.
+"""
 
 import asyncio
 import contextlib

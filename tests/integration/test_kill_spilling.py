@@ -1,4 +1,6 @@
-"""A server without memory for cells is killed at each step of a spill, a merge, and a checkpoint that lists files."""
+"""A server without memory for cells is killed at each step of a spill, a merge, and a checkpoint that lists
+files.
+"""
 
 import functools
 import random

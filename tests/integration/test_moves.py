@@ -1,4 +1,6 @@
-"""`tallymark move` under load, with processes that are killed, with SDKs of an earlier release, and between clusters on etcd."""
+"""`tallymark move` under load, with processes that are killed, with SDKs of an earlier release, and between
+clusters on etcd.
+"""
 
 import asyncio
 import contextlib
@@ -33,7 +35,9 @@ TAKERS = range(100, 108)
 
 
 class Takers:
-    """Callers that take from grants, one unit at a time, until they are stopped; the grants run out on the way or at the end."""
+    """Callers that take from grants, one unit at a time, until they are stopped; the grants run out on the
+    way or at the end.
+    """
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -175,7 +179,9 @@ with Client([sys.argv[1]]) as client:
 @pytest.mark.long
 @pytest.mark.parametrize("release", ["f14e689", "present"])
 async def test_an_sdk_repeats_its_chunks_after_a_move(release: str, tmp_path: Path, monkeypatch) -> None:
-    """The old server has stored one chunk without an answer, and has answered that it stored half of another one, and none of a third."""
+    """The old server has stored one chunk without an answer, and has answered that it stored half of another
+    one, and none of a third.
+    """
     environment = dict(os.environ)
     if release != "present":
         with tarfile.open(Path(__file__).parent / "released" / f"{release}-programs.tar.xz") as programs:

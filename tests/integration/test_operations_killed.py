@@ -1,4 +1,5 @@
-"""Operations in real processes: each caller is killed right after submitting, and a gateway before each change.
+"""Operations in real processes: each caller is killed right after submitting, and a gateway before each
+change.
 
 The jobs and the readers are those of the simulator's profile `operations`.
 """

@@ -80,7 +80,10 @@ async def command(*arguments: object, status: int = 0) -> str:
 
 
 async def test_a_folder_of_one_process_is_taken_over_and_outlives_the_parent(dev, tmp_path):
-    """Partitions move under load. All workers end with a killed parent, and a start without the option goes on."""
+    """Partitions move under load.
+
+    All workers end with a killed parent, and a start without the option goes on.
+    """
     world = World(dev, 1)
     await world.start()
     async with world.load():

@@ -1,4 +1,6 @@
-"""A data directory of an earlier release opens whole, and every question has the same answer as in that release."""
+"""A data directory of an earlier release opens whole, and every question has the same answer as in that
+release.
+"""
 
 import datetime as dt
 import json
@@ -56,7 +58,10 @@ async def check_answers(name: str, server: Server) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 async def test_what_an_earlier_release_stored_is_answered_as_then(name: str, tmp_path: Path) -> None:
-    """The data has zones, sets, thresholds and alerts. The stores from 91b62d1 on have checkpoints, and a log behind them."""
+    """The data has zones, sets, thresholds and alerts.
+
+    The stores from 91b62d1 on have checkpoints, and a log behind them.
+    """
     server = await started(name, tmp_path)
     try:
         await check_answers(name, server)

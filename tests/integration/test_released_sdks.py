@@ -1,4 +1,6 @@
-"""Released SDKs make the steps of corrections, joins and backfills themselves, also beside operations on the same account."""
+"""Released SDKs make the steps of corrections, joins and backfills themselves, also beside operations on the
+same account.
+"""
 
 import asyncio
 import os

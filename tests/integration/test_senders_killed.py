@@ -1,4 +1,6 @@
-"""A real server that reports a month of usage to a stand-in for Stripe is killed again and again: the sums are equal in the end."""
+"""A real server that reports a month of usage to a stand-in for Stripe is killed again and again: the sums
+are equal in the end.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,6 @@
-"""A real server follows Stripe, whose events are shuffled, doubled and lost, and is killed: every account ends as Stripe has it."""
+"""A real server follows Stripe, whose events are shuffled, doubled and lost, and is killed: every account
+ends as Stripe has it.
+"""
 
 import asyncio
 import datetime as dt
@@ -106,7 +108,10 @@ async def status_when(api, condition):
     [pytest.param(30, 1, marks=pytest.mark.ci), pytest.param(1_000, 4, marks=pytest.mark.long)],
 )
 async def test_every_account_ends_as_stripe_has_it(server, count, deaths):
-    """In each round every customer acts once. A third of the events arrive a round late, and the last round's server survives."""
+    """In each round every customer acts once.
+
+    A third of the events arrive a round late, and the last round's server survives.
+    """
     rng, stripe = random.Random(count), StripeAccount(lambda: time.time_ns() // 10**9)
     stand_in, api = StandIn(stripe), f"http://{server._host}:{API_PORT}"
     stand_in.webhook_url = f"{api}/v1/stripe/webhook"

@@ -1,4 +1,6 @@
-"""Callers take from accounts of a cluster while its leaders are killed: not one more than there is room for is told yes."""
+"""Callers take from accounts of a cluster while its leaders are killed: not one more than there is room for
+is told yes.
+"""
 
 import asyncio
 import itertools
@@ -68,7 +70,9 @@ async def test_exactly_what_was_granted_is_taken(tmp_path):
 
 
 async def test_overage_is_exact_and_no_hard_limit_is_passed(tmp_path):
-    """64 callers ask 12 times for each of 1,000 accounts that have 5 calls: under a hard limit, with 3 more, or without an end."""
+    """64 callers ask 12 times for each of 1,000 accounts that have 5 calls: under a hard limit, with 3 more,
+    or without an end.
+    """
     accounts, allowed = range(1_000), (5, 8, 12)
     terms = ({}, {"limit": "soft", "max_overage": 3}, {"limit": "soft"})
     calls = [(account, f"r{number}") for account in accounts for number in range(12)]

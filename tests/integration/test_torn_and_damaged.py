@@ -1,7 +1,7 @@
 """The last record after a crash or on a bad disk: a torn tail is dropped, damage is refused and named.
 
-The data directory is that of a killed real server. Most of the hundreds of starts are recoveries of copies in memory,
-by the store's own function; some are real processes.
+The data directory is that of a killed real server. Most of the hundreds of starts are recoveries of copies in
+memory, by the store's own function; some are real processes.
 """
 
 import asyncio
@@ -206,7 +206,9 @@ def ends_with_marker(content: bytes) -> bool:
 
 
 def torn(content: bytes, last: Last, at: int, filling: bytes) -> bytes:
-    """Return a segment as a crash leaves it that tears the last record's write at `at`; `filling` comes after that."""
+    """Return a segment as a crash leaves it that tears the last record's write at `at`; `filling` comes after
+    that.
+    """
     rest = (filling * last.marker)[: max(0, last.marker - at)]
     behind = content[-SEGMENT_HEADER_BYTES:]
     return content[:at] + rest + bytes(len(content) - at - len(rest) - len(behind)) + behind
@@ -241,7 +243,9 @@ class Copies:
 
 @pytest.mark.parametrize("checkpoint", [False, True])
 async def test_torn_at_every_byte(server, checkpoint):
-    """If the last record is torn at any byte, with zeros or garbage after it, only that record is dropped, and whole."""
+    """If the last record is torn at any byte, with zeros or garbage after it, only that record is dropped,
+    and whole.
+    """
     last = (await prepare(server, checkpoint=checkpoint, marker=False)).last
     copies = Copies(server.data, last)
     whole = recover(copies.whole(copies.content))[0]

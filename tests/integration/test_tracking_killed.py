@@ -56,7 +56,10 @@ def end(worker):
 
 
 def read_journals(folder, notes, *, has_deaths):
-    """Fill the notes, and count the lines. A client that lives withdraws a take that it has refused for lack of an answer."""
+    """Fill the notes, and count the lines.
+
+    A client that lives withdraws a take that it has refused for lack of an answer.
+    """
     counts = Counter()
     for journal in folder.glob("*.journal"):
         for line in journal.read_text().split("\n")[:-1]:

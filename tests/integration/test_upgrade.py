@@ -51,7 +51,9 @@ async def upgrade(role: RoleProcess) -> None:
 
 
 async def test_a_cluster_is_upgraded_under_load(earlier: str, tmp_path: Path) -> None:
-    """No event is lost or doubled, no call with time enough fails, and names and features once all nodes know them."""
+    """No event is lost or doubled, no call with time enough fails, and names and features once all nodes know
+    them.
+    """
     cluster = Cluster(tmp_path, alerts=1)
     roles = [*cluster.stores, *cluster.gateways, cluster.query, *cluster.alerts]
     for role in roles:

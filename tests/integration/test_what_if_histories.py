@@ -1,7 +1,8 @@
-"""A replay under another plan equals the bills of a second server that really has had that plan, and the same events.
+"""A replay under another plan equals the bills of a second server that really has had that plan, and the same
+events.
 
-Each history has its own plans and its own account. The second server gets the other plan by an update and a migration at the start
-of the first replayed month, and tries each event as a take.
+Each history has its own plans and its own account. The second server gets the other plan by an update and a
+migration at the start of the first replayed month, and tries each event as a take.
 """
 
 import datetime as dt
@@ -43,7 +44,10 @@ def allowances(rng):
 
 
 class History:
-    """An account's calls, each with its time. They name their instants, so that both servers date them alike."""
+    """An account's calls, each with its time.
+
+    They name their instants, so that both servers date them alike.
+    """
 
     def __init__(self, rng, number):
         self.account = account = f"account-{number}"

@@ -1,6 +1,7 @@
 """An application that tracks events and takes locally until its input ends: ADDRESS OUTBOX JOURNAL ACCOUNTS.
 
-It writes a line to its journal before and after each call, so a test knows what a killed worker had been told.
+It writes a line to its journal before and after each call, so a test knows what a killed worker had been
+told.
 """
 
 import itertools

@@ -14,8 +14,8 @@ class Receiver:
     """One endpoint. `acknowledged` has the accepted alerts, `seen` all that ever came.
 
     Args:
-        kind: what it does with the requests that it refuses: "good" refuses none, "500" answers 500, "reset" breaks
-            the connection, "hang" doesn't answer, "mixed" does any of these.
+        kind: what it does with the requests that it refuses: "good" refuses none, "500" answers 500, "reset"
+            breaks the connection, "hang" doesn't answer, "mixed" does any of these.
         share: the share of requests that it refuses.
         hangs_max: how many requests it leaves unanswered in total, because each costs the sender its timeout.
     """

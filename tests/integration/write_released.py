@@ -1,11 +1,12 @@
-"""Write a small data directory, and the right answers about it, with the installed release, for `test_released.py`.
+"""Write a small data directory, and the right answers about it, with the installed release, for
+`test_released.py`.
 
 usage: python tests/integration/write_released.py NAME
 
-Run it once for each release that stores something in a new way, from a checkout of that release (copy this file and
-`released_questions.py` there). It writes released/NAME.tar.xz and released/NAME.json beside itself. With a NAME that ends
-in "-erased", an account is erased; such a store drops its log, so the test can't count the log again. With
-"-moved", the server is moved to 8 partitions between its two runs (copy `moves.py` too).
+Run it once for each release that stores something in a new way, from a checkout of that release (copy this
+file and `released_questions.py` there). It writes released/NAME.tar.xz and released/NAME.json beside itself.
+With a NAME that ends in "-erased", an account is erased; such a store drops its log, so the test can't count
+the log again. With "-moved", the server is moved to 8 partitions between its two runs (copy `moves.py` too).
 """
 
 import asyncio
@@ -131,7 +132,10 @@ async def sell(client: AsyncClient) -> None:
 
 
 async def subscribe(client: AsyncClient) -> None:
-    """Put an account on a plan with rollover and a cap, and schedule its downgrade. Windows end long after any test."""
+    """Put an account on a plan with rollover and a cap, and schedule its downgrade.
+
+    Windows end long after any test.
+    """
     from tallymark import Allowance, Cap, Draw, Feature, Plan, Rollover, Unit
 
     await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM))
@@ -252,7 +256,10 @@ def has_checkpoints(data: str) -> bool:
 
 
 async def main(name: str) -> None:
-    """Write the data. The first server leaves checkpoints, and the second, which is killed, a log behind them."""
+    """Write the data.
+
+    The first server leaves checkpoints, and the second, which is killed, a log behind them.
+    """
     with tempfile.TemporaryDirectory() as folder:
         data = f"{folder}/first"
         all_events = events()

@@ -1,4 +1,6 @@
-"""A server whose feature `ai` has the rates that `tallymark rates` writes, and the stand-in for the providers."""
+"""A server whose feature `ai` has the rates that `tallymark rates` writes, and the stand-in for the
+providers.
+"""
 
 import asyncio
 import json
@@ -41,7 +43,9 @@ class World:
         self.node, self.client, self.providers, self.url = node, client, providers, url
 
     async def settled(self, *accounts):
-        """Wait until nothing is held, and return the counted and the estimated tokens by account, model and kind."""
+        """Wait until nothing is held, and return the counted and the estimated tokens by account, model and
+        kind.
+        """
         counted, estimated = Counter(), Counter()
         for account in accounts:
             async with asyncio.timeout(20):
@@ -61,7 +65,9 @@ class World:
         return Decimal(line.used) / DOLLAR
 
     def invoice(self, **context):
-        """Return what the providers charge for their complete answers, as the price table's own code reads and prices them."""
+        """Return what the providers charge for their complete answers, as the price table's own code reads
+        and prices them.
+        """
         usages = (
             genai_prices.extract_usage(document, provider_id=provider, api_flavor=flavor)
             for provider, flavor, document in self.providers.answers

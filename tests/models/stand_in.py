@@ -1,6 +1,6 @@
-"""A stand-in for OpenAI's and Anthropic's APIs, written from the types of their clients. It shares no code with Tallymark.
+"""A stand-in for OpenAI's and Anthropic's APIs, written from the types of their clients.
 
-A request's header `X-Script` is JSON that says how to answer:
+It shares no code with Tallymark. A request's header `X-Script` is JSON that says how to answer:
 
     customer   for whom the stand-in counts
     words      of the answer, each one token; at most the request's maximum
@@ -8,7 +8,8 @@ A request's header `X-Script` is JSON that says how to answer:
     input      the prompt's tokens, whatever its text
     cached     which share of the input is read from the cache, and `written` which is written to it
     statuses   of the first attempts; "cut" hangs up instead, and "silent" never answers
-    stall      after so many pieces, a stream waits until its reader hangs up; `cut` hangs up, and `error` sends an error
+    stall      after so many pieces, a stream waits until its reader hangs up; `cut` hangs up, and `error`
+               sends an error
     uncounted  leaves the count out
     tool       calls the first tool, unless the request has its result
     tier       of service, in the response

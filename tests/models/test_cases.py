@@ -1,4 +1,7 @@
-"""What requests reserve and responses settle, in Python and in JavaScript. The cases have the values worked out by hand."""
+"""What requests reserve and responses settle, in Python and in JavaScript.
+
+The cases have the values worked out by hand.
+"""
 
 import json
 import subprocess

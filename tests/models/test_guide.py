@@ -17,7 +17,9 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("language", [pytest.param("python", marks=pytest.mark.ci), "js"])
 async def test_the_page_bills_a_call(language, providers, tmp_path, monkeypatch):
-    """The stand-in counts 8 tokens of input and 5 of output, which cost $0.75 and $4.50 a million, and 20% more."""
+    """The stand-in counts 8 tokens of input and 5 of output, which cost $0.75 and $4.50 a million, and 20%
+    more.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OPENAI_BASE_URL", f"{providers[1]}/v1")
     monkeypatch.setenv("OPENAI_API_KEY", "k")

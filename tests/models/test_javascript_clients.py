@@ -1,4 +1,7 @@
-"""OpenAI's and Anthropic's own JavaScript clients and Vercel's AI SDK, with the metered `fetch`. `make clients` installs them."""
+"""OpenAI's and Anthropic's own JavaScript clients and Vercel's AI SDK, with the metered `fetch`.
+
+`make clients` installs them.
+"""
 
 import json
 import shutil

@@ -387,7 +387,10 @@ async def test_the_account_follows_threads_and_stays_in_no_worker(world):
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 async def test_64_callers_on_one_budget(world, apis, seed):
-    """Half of them are threads. Each calls until it is refused three times, and a fifth of the calls hang up."""
+    """Half of them are threads.
+
+    Each calls until it is refused three times, and a fifth of the calls hang up.
+    """
     budget, outcomes = DOLLAR // 2, Counter()
     await world.client.grant("acme", "ai", budget, every="month")
 

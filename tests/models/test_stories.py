@@ -1,7 +1,8 @@
-"""Businesses in which budgets in dollars and the gate meet the other features. All amounts are worked out by hand.
+"""Businesses in which budgets in dollars and the gate meet the other features.
 
-For a million tokens, gpt-4o-mini costs $0.15 in and $0.60 out. claude-haiku-4-5 costs $1 in and $5 out, $0.10 from the cache, and $1.25
-into it. The prompts are short, and the stand-in counts much more input, as for an attached file: so a call reserves less than it costs.
+All amounts are worked out by hand. For a million tokens, gpt-4o-mini costs $0.15 in and $0.60 out.
+claude-haiku-4-5 costs $1 in and $5 out, $0.10 from the cache, and $1.25 into it. The prompts are short, and
+the stand-in counts much more input, as for an attached file: so a call reserves less than it costs.
 """
 
 import asyncio
@@ -87,7 +88,10 @@ class Shop(World):
                 await (apis or self.apis).create("messages", fields, model=HAIKU, most=20_000)
 
     async def stream(self, account="acme", most=20_000, **fields):
-        """195,000 tokens in and 1,000 out cost $0.20. Until it is read, the stream holds a little over $0.10 for 20,000 of `most`."""
+        """195,000 tokens in and 1,000 out cost $0.20.
+
+        Until it is read, the stream holds a little over $0.10 for 20,000 of `most`.
+        """
         with billed_to(account):
             fields = {"input": 195_000, "words": 1_000, **fields}
             return await self.apis.create("messages", fields, model=HAIKU, most=most, stream=True)
@@ -209,7 +213,8 @@ async def test_a_top_up_counts_once_and_outlasts_the_month(shop):
     await shop.refusal(shop.haiku())
     for _ in range(2):  # the payment's webhook comes twice
         await shop.client.grant("acme", "ai", usd("0.50"), id="payment-1")
-    # $0.10 for fresh input, $0.10 for 1,000,000 tokens from the cache, $0.10 for 80,000 into it, and $0.10 for the output
+    # $0.10 for fresh input, $0.10 for 1,000,000 tokens from the cache, $0.10 for 80,000 into it, and $0.10
+    # for the output
     await shop.haiku(
         fields={"input": 1_180_000, "cached": 1_000_000.5 / 1_180_000, "written": 80_000.5 / 1_180_000}
     )

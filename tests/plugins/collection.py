@@ -15,7 +15,9 @@ from .tiers import is_left_out
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection(session):
-    """Load the test modules without a search for garbage, and treat memory and files as a server does: most tests run one."""
+    """Load the test modules without a search for garbage, and treat memory and files as a server does: most
+    tests run one.
+    """
     process.tune_memory()
     system_calls.allow_most_open_files()
     gc.disable()
@@ -30,8 +32,9 @@ def pytest_collection(session):
 def rewrite_for_all(config):
     """Rewrite a share of the test modules' assertions into the cache, if this is a worker beside others.
 
-    Every worker loads every test module. In a fresh clone all of them would rewrite the same module at the same time.
-    So the first worker begins with the first module, and the others begin with the last ones, until they meet.
+    Every worker loads every test module. In a fresh clone all of them would rewrite the same module at the
+    same time. So the first worker begins with the first module, and the others begin with the last ones,
+    until they meet.
     """
     number = int(getattr(config, "workerinput", {}).get("workerid", "gw0").removeprefix("gw"))
     if number == 0 or sys.dont_write_bytecode:

@@ -1,7 +1,8 @@
 """A test fails if a server calls the disk port on its event loop, outside the places of `ALLOWED` (ADR 14).
 
-The plugin watches both kinds of disk, so it also covers the simulator. A call counts if it comes from a coroutine or a callback of
-the product. It doesn't count if the test itself makes it, or a test's stand-in for a thread.
+The plugin watches both kinds of disk, so it also covers the simulator. A call counts if it comes from a
+coroutine or a callback of the product. It doesn't count if the test itself makes it, or a test's stand-in for
+a thread.
 """
 
 from __future__ import annotations

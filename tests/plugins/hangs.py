@@ -1,7 +1,8 @@
 """A test that hangs ends with a stack and a failure.
 
-pytest-timeout interrupts a test with a signal. This plugin adds what that leaves out: the stacks of asyncio's tasks, and a limit
-for code that never returns to Python, or that hangs in the teardown after a failure. That limit ends the whole process.
+pytest-timeout interrupts a test with a signal. This plugin adds what that leaves out: the stacks of asyncio's
+tasks, and a limit for code that never returns to Python, or that hangs in the teardown after a failure. That
+limit ends the whole process.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ def _print_tasks() -> None:
 
 
 def _bounded(item: pytest.Item):
-    """Bound one phase of a test. After a failure, pytest and pytest-timeout cancel the timers that are set."""
+    """Bound one phase of a test.
+
+    After a failure, pytest and pytest-timeout cancel the timers that are set.
+    """
     if _TIMEOUT_S in item.stash and not item.config.getoption("usepdb"):
         faulthandler.dump_traceback_later(
             GRACE * item.stash[_TIMEOUT_S], exit=True, file=item.config.stash[_STDERR]

@@ -16,7 +16,8 @@ SHARE = 4  # the short form tries one in so many examples
 # Without a deadline: the time that an example takes depends on the machine.
 hypothesis.settings.register_profile("tallymark", derandomize=True, database=None, deadline=None)
 hypothesis.settings.load_profile("tallymark")
-# Hypothesis would mix in the constants of all imported modules. A test's examples would then depend on the tests before it.
+# Hypothesis would mix in the constants of all imported modules. A test's examples would then depend on the
+# tests before it.
 providers._get_local_constants = lambda: providers._local_constants
 
 

@@ -1,10 +1,13 @@
-"""The three tiers of tests, and the option `--tier` that chooses among them. Without the option, all tests run.
+"""The three tiers of tests, and the option `--tier` that chooses among them.
+
+Without the option, all tests run.
 
 - `quick`: tests without a marker. `make test` runs them.
 - `ci`: tests with the marker `ci`. `.ci/run` adds them.
 - `long`: tests with the marker `long`. `make test-long` adds them.
 
-The marker of a test overrides that of its module. If a test and its parameter both have one, the later tier holds.
+The marker of a test overrides that of its module. If a test and its parameter both have one, the later tier
+holds.
 """
 
 from __future__ import annotations
@@ -16,8 +19,8 @@ from pathlib import Path
 import pytest
 
 TIERS = ("quick", "ci", "long")
-# Parameters with which a test repeats itself: with other random numbers, a crash at another step, or another deliberate defect.
-# All repeats but the first are long.
+# Parameters with which a test repeats itself: with other random numbers, a crash at another step, or another
+# deliberate defect. All repeats but the first are long.
 REPEATED = frozenset({"seed", "step", "block", "mutation"})
 _MARKED_MODULE = re.compile(r"^pytestmark = .*\bpytest\.mark\.(ci|long)\b", re.MULTILINE)
 

@@ -1,6 +1,7 @@
-"""Makes this process's Python as like that of macOS as Linux allows. `without-linux` has every process import it first.
+"""Makes this process's Python as like that of macOS as Linux allows.
 
-It removes the names of `linux_names`, and adds what the manual pages of macOS describe. The kernel stays Linux's.
+`without-linux` has every process import it first. It removes the names of `linux_names`, and adds what the
+manual pages of macOS describe. The kernel stays Linux's.
 """
 
 import ctypes
@@ -71,7 +72,10 @@ class _Mapping(mmap.mmap):
 
 
 class _Imports:
-    """Tells Tallymark that it runs on macOS, and psutil where the processes are. Other packages need the truth to load."""
+    """Tells Tallymark that it runs on macOS, and psutil where the processes are.
+
+    Other packages need the truth to load.
+    """
 
     def find_spec(self, name, path, _target=None):
         if name not in {"tallymark_framing.system_calls", "psutil"}:

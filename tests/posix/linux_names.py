@@ -1,4 +1,7 @@
-"""The names of Python's library that Linux has and macOS lacks, or that POSIX doesn't define. A pattern for each module."""
+"""The names of Python's library that Linux has and macOS lacks, or that POSIX doesn't define.
+
+A pattern for each module.
+"""
 
 LINUX_NAMES = {
     "os": r"RWF_\w+|p(read|write)v|fdatasync|posix_f\w+|POSIX_FADV_\w+|O_(DIRECT|TMPFILE|PATH|NOATIME|RSYNC|LARGEFILE|ASYNC)"

@@ -1,7 +1,7 @@
 """A TCP proxy that cuts connections after a seeded, random number of bytes in either direction.
 
-A cut can fall anywhere: in the handshake, in a request, or between a request and its answer. Bytes before the cut are
-passed on, so both ends see torn frames.
+A cut can fall anywhere: in the handshake, in a request, or between a request and its answer. Bytes before the
+cut are passed on, so both ends see torn frames.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ import contextlib
 import random
 
 READ_BYTES = 64 * 1024
-# Classes of connections: weight, and the range of bytes that each direction carries before the cut. The first class
-# ends most handshakes. The last one lets whole batches through, so that the load makes progress.
+# Classes of connections: weight, and the range of bytes that each direction carries before the cut. The first
+# class ends most handshakes. The last one lets whole batches through, so that the load makes progress.
 UPWARD = ((1, 1, 600), (4, 600, 80_000), (5, 80_000, 4_000_000))
 DOWNWARD = ((1, 1, 400), (4, 400, 6_000), (5, 6_000, 400_000))
 
 
 class ChaosProxy:
-    """Passes connections on to `target` ("host:port", may change meanwhile; empty refuses them) and cuts them.
+    """Passes connections on to `target` ("host:port", may change meanwhile; empty refuses them) and cuts
+    them.
 
     Attributes:
         address: the proxy's address, "host:port".

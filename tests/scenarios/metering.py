@@ -1,7 +1,7 @@
 """Sending facts through the SDK, and comparing every kind of answer with the oracle's.
 
-`Meter` has the sent facts and the place of each, so that the oracle knows the order within an account. `Check` asks
-random questions, and collects differences instead of stopping at the first.
+`Meter` has the sent facts and the place of each, so that the oracle knows the order within an account.
+`Check` asks random questions, and collects differences instead of stopping at the first.
 """
 
 from __future__ import annotations
@@ -100,7 +100,8 @@ class Meter:
         impatient: bool = True,
         n_hurried: int = 0,
     ) -> None:
-        """Send batches of facts (by number), several at a time, some as columns, with retries until all are settled.
+        """Send batches of facts (by number), several at a time, some as columns, with retries until all are
+        settled.
 
         Some calls end after a short time, chosen at random, and the first `n_hurried` after a millisecond.
         """
@@ -529,7 +530,10 @@ class Check:
 
 
 def expected_flags(schema: MetricSchema, answer: Answer) -> int:
-    """Return which thresholds a total has crossed. The values aren't negative, so a total never falls back."""
+    """Return which thresholds a total has crossed.
+
+    The values aren't negative, so a total never falls back.
+    """
     total = _aggregate(schema, answer)
     if total is None:
         return 0

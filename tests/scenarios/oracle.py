@@ -1,8 +1,9 @@
 """The right answers, worked out without any of the engine's code.
 
 `Oracle` keeps the sent events in DuckDB and answers queries by SQL over all of them: no cells, no periods, no
-increments. `Calendar` finds days, billing periods and hours by the local clock in `zoneinfo`. `read_history` returns
-the usage to meter: a real history if its file is beside the repository, otherwise a seeded one of the same shape.
+increments. `Calendar` finds days, billing periods and hours by the local clock in `zoneinfo`. `read_history`
+returns the usage to meter: a real history if its file is beside the repository, otherwise a seeded one of the
+same shape.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ OTHER = "\0other"  # no property value has a zero byte
 ADD, REMOVE = 1, 2
 
 
-# --- usage ---------------------------------------------------------------------------------------------------
+# --- usage
+# ---------------------------------------------------------------------------------------------------
 
 
 class Change(NamedTuple):
@@ -60,7 +62,9 @@ def read_history() -> list[Change]:
 
 
 def synthetic_history(*, seed: int, rows: int = 58_000, accounts: int = 612) -> list[Change]:
-    """Make a history of the real one's shape: few busy authors, many files with one time, years, out of order."""
+    """Make a history of the real one's shape: few busy authors, many files with one time, years, out of
+    order.
+    """
     rng = random.Random(seed)
     authors = [rng.getrandbits(64) for _ in range(accounts)]
     weights = [1 / (rank + 1) ** 1.6 for rank in range(accounts)]
@@ -96,7 +100,8 @@ def synthetic_history(*, seed: int, rows: int = 58_000, accounts: int = 612) -> 
     return changes
 
 
-# --- calendar ------------------------------------------------------------------------------------------------
+# --- calendar
+# ------------------------------------------------------------------------------------------------
 
 
 @functools.cache
@@ -196,7 +201,8 @@ class Calendar:
         return clock.utcoffset(), clock.date(), clock.hour
 
 
-# --- answers -------------------------------------------------------------------------------------------------
+# --- answers
+# -------------------------------------------------------------------------------------------------
 
 
 class Fact(NamedTuple):
@@ -229,9 +235,10 @@ class Answer:
 class Oracle:
     """All events in one table, and the questions as SQL.
 
-    `declared` has the declared values by dimension. Events are stored between the two times of `storing`, and no
-    event time lies in between. Events with a later event time count as of their storing: later than all others, in
-    the order of their places. Only the engine knows that moment, so answers have the end of `storing` instead.
+    `declared` has the declared values by dimension. Events are stored between the two times of `storing`, and
+    no event time lies in between. Events with a later event time count as of their storing: later than all
+    others, in the order of their places. Only the engine knows that moment, so answers have the end of
+    `storing` instead.
     """
 
     def __init__(
@@ -292,8 +299,8 @@ class Oracle:
     ) -> dict[tuple[Any, ...], Answer]:
         """Return the statistics of the events timed in `[start, end)`, by group, without empty groups.
 
-        A group is (account, unless one is given; start of the bucket, if `starts` is given; values of the dimensions
-        in `group_by`).
+        A group is (account, unless one is given; start of the bucket, if `starts` is given; values of the
+        dimensions in `group_by`).
         """
         where, parameters = ["metric = ?", "time >= ?", "time < ?"], [metric, start, end]
         if account is not None:
@@ -306,7 +313,8 @@ class Oracle:
         groups = ["account"] if account is None else []
         if starts is not None:
             selected = (
-                f"SELECT s.*, b.bucket FROM ({selected}) s ASOF JOIN (SELECT unnest(?::BIGINT[]) AS bucket) b "
+                f"SELECT s.*, b.bucket FROM ({selected}) s ASOF JOIN (SELECT unnest(?::BIGINT[]) AS bucket) "
+                "b "
                 "ON s.time >= b.bucket"
             )
             parameters.append(list(starts))

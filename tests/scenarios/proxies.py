@@ -35,7 +35,8 @@ def running(port, name, *arguments, **environment):
 
 def nginx(folder, port, site):
     (folder / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {TEMPORARY} {site} }}"
+        f"daemon off; master_process off; pid nginx.pid; events {{}} http "
+        f"{{ access_log off; {TEMPORARY} {site} }}"
     )
     return running(port, "nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr")
 

@@ -7,7 +7,8 @@
 | `sh` | each line `curl …` must succeed |
 | `csv` | is saved as `november.csv` |
 
-Blocks of `python`, `js` and `sh` that follow each other directly are alternatives: the site shows them as tabs.
+Blocks of `python`, `js` and `sh` that follow each other directly are alternatives: the site shows them as
+tabs.
 """
 
 from __future__ import annotations
@@ -54,7 +55,9 @@ def promised_output(source: str) -> list[str]:
 
 
 async def run_python(source: str, address: str, names: dict[str, Any] | None = None) -> None:
-    """Execute a snippet as if it stood in an async function; blocking clients and whole programs get a thread."""
+    """Execute a snippet as if it stood in an async function; blocking clients and whole programs get a
+    thread.
+    """
     source = source.replace("localhost:7001", address)
     code = compile(source, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     printed: list[str] = []
@@ -110,7 +113,10 @@ async def run_command(line: str, address: str, folder: Path) -> None:
 
 
 async def run_in_process(line: str, address: str, _: Path) -> str:
-    """Run one command line in the current folder, and return its output. A new process takes ten times as long."""
+    """Run one command line in the current folder, and return its output.
+
+    A new process takes ten times as long.
+    """
     from click.testing import CliRunner  # an installation of the SDK alone runs pages too
 
     from tallymark_node.main import cli
@@ -154,7 +160,8 @@ async def run_page(
         for step in steps_of(page)
     ]
     python = "".join(text for kind, text in steps if kind == "python")
-    # Blocks of JavaScript run as one program, up to the next block of another kind; the lines that connect begin each program.
+    # Blocks of JavaScript run as one program, up to the next block of another kind; the lines that connect
+    # begin each program.
     program = connecting = ""
     try:
         if language != "python" and python and "Client(" not in python:

@@ -146,7 +146,9 @@ async def test_positions_and_ids_last_over_restarts(tmp_path: Path) -> None:
 
 
 async def test_filters_and_ranges(tmp_path: Path) -> None:
-    """A filtered subscription, from the start or live, gives the same alerts as the filtered list; so do time ranges."""
+    """A filtered subscription, from the start or live, gives the same alerts as the filtered list; so do time
+    ranges.
+    """
     async with (
         dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node,
         AsyncClient([node.address]) as client,

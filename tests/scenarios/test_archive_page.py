@@ -67,7 +67,9 @@ async def wait_archived(node: dev.Node) -> dict[str, float]:
 
 
 def events_of_round(number: int) -> list[Event]:
-    """Return events of all kinds: at the edges of the month, late, with ids of every kind, dimensions and properties."""
+    """Return events of all kinds: at the edges of the month, late, with ids of every kind, dimensions and
+    properties.
+    """
     events = []
     for i in range(120):
         time = [START, START - 1, END - 1, END, START + i * 10**12 + number, None][i % 6]
@@ -139,7 +141,8 @@ async def compare(client: AsyncClient, connection: duckdb.DuckDBPyConnection) ->
             async for event in client.list_events(account, 0, 2**62)
         ]  # fmt: skip
         in_files = connection.execute(
-            'SELECT "offset", metric, coalesce(value_text, value::VARCHAR), time_ns, dimensions, properties, id '
+            'SELECT "offset", metric, coalesce(value_text, value::VARCHAR), time_ns, dimensions, properties, '
+            "id "
             'FROM events WHERE account = ? ORDER BY "offset"',
             [account],
         ).fetchall()
@@ -157,7 +160,9 @@ def _text(event_id: Any) -> str:
 async def test_a_month_is_counted_from_the_files_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The page's own lines give the store's totals while it runs, over merges, a renewed metric, and a restart."""
+    """The page's own lines give the store's totals while it runs, over merges, a renewed metric, and a
+    restart.
+    """
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     monkeypatch.chdir(tmp_path)
     settings = Settings(

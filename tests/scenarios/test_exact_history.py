@@ -1,4 +1,5 @@
-"""A real history, disordered, repeated, and sent over failing connections, is counted as exactly as an oracle does.
+"""A real history, disordered, repeated, and sent over failing connections, is counted as exactly as an oracle
+does.
 
 Invariants LOG-1, DEDUP-1, FOLD-1, FOLD-2 and READ-1, from the outside: the SDK in front, the oracle behind.
 """
@@ -81,9 +82,10 @@ HISTORY_METRICS = [
 
 @functools.cache
 def history_facts(*, is_short=False):
-    """Return a fact for every change and metric. Some dimensions are missing, and some values aren't declared.
+    """Return a fact for every change and metric.
 
-    A short history has every fortieth change, in blocks.
+    Some dimensions are missing, and some values aren't declared. A short history has every fortieth change,
+    in blocks.
     """
     facts = []
     changes = read_history()
@@ -152,7 +154,10 @@ class Scene:
 async def run(
     scene, schemas, facts, numbers, sizes, rng, *, questions, numeric, storing=(TIME_END, TIME_END)
 ):
-    """Send everything, with a checkpoint and restarts in between. Compare all answers, restart, and compare again."""
+    """Send everything, with a checkpoint and restarts in between.
+
+    Compare all answers, restart, and compare again.
+    """
     meter = Meter(facts, numeric)
     oracle = Oracle(facts, DECLARED, storing)
     half = len(numbers) * 3 // 5
@@ -178,8 +183,8 @@ async def run(
             assert check.differences == []
             n_compared += check.n_compared
             scene.proxy.target = ""
-        # The same client goes on with the restarted server, and sends some earlier events again. The server stops
-        # again while requests are under way.
+        # The same client goes on with the restarted server, and sends some earlier events again. The server
+        # stops again while requests are under way.
         rest = twice(numbers[half:], rng, 0.2) + rng.sample(numbers[:half], half // 20)
         rng.shuffle(rest)
         meter.retried.clear()
@@ -295,7 +300,8 @@ def zone_metrics():
 
 
 def zone_facts(schemas, rng, ahead):
-    """Return events on, just before and just after the bounds of days, hours and periods, with extreme values.
+    """Return events on, just before and just after the bounds of days, hours and periods, with extreme
+    values.
 
     Some events come from hosts with fast clocks, and their event times lie in the range `ahead`.
     """
@@ -412,7 +418,9 @@ async def test_days_of_very_many_combinations_are_counted_exactly(tmp_path, arch
 
 @pytest.mark.long
 def test_synthetic_history_has_the_real_ones_shape():
-    """The synthetic history has the real one's size, skew, repeated times, years and disorder, and is always the same."""
+    """The synthetic history has the real one's size, skew, repeated times, years and disorder, and is always
+    the same.
+    """
     changes = synthetic_history(seed=1)
     assert len(changes) == 58_000
     assert len({change.event_id for change in changes}) == len(changes)

@@ -1,4 +1,5 @@
-"""The histories of `test_exact_history` are counted exactly without memory for cells, while everything spills.
+"""The histories of `test_exact_history` are counted exactly without memory for cells, while everything
+spills.
 
 This tests invariant FOLD-1 across spills, from the outside.
 """
@@ -41,7 +42,9 @@ def spilling_all_the_time(monkeypatch):
 
 @pytest.mark.parametrize("archive", ["off", "on"])
 async def test_history_is_counted_exactly_from_files(tmp_path, archive):
-    """Every answer about the real history equals the oracle's, in random order, with repeats, cuts and restarts."""
+    """Every answer about the real history equals the oracle's, in random order, with repeats, cuts and
+    restarts.
+    """
     rng = random.Random("spilled")
     facts = history.history_facts()
     numbers = list(range(0, len(facts), 2))

@@ -1,6 +1,8 @@
-"""A real history in twenty loads, applied, reverted and replaced in random order, with single events voided between.
+"""A real history in twenty loads, applied, reverted and replaced in random order, with single events voided
+between.
 
-Invariants PART-1, PART-2 and WHY-1, from the outside: every total equals a plain count of what counts at that moment.
+Invariants PART-1, PART-2 and WHY-1, from the outside: every total equals a plain count of what counts at that
+moment.
 """
 
 import datetime as dt

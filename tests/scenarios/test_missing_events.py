@@ -54,7 +54,9 @@ def settings_of(folder: Path) -> Settings:
 
 
 async def send(client: AsyncClient, first: int) -> None:
-    """Send events of every metric, with and without ids, with repeats, and with values that are removed again."""
+    """Send events of every metric, with and without ids, with repeats, and with values that are removed
+    again.
+    """
     events = []
     for i in range(first, first + 300):
         account = i % ACCOUNTS
@@ -120,7 +122,9 @@ async def correct(node: dev.Node, client: AsyncClient, folder: Path) -> None:
 
 @pytest.mark.ci
 async def test_what_came_after_a_backup_is_sent_again(tmp_path: Path) -> None:
-    """The file's own lines, used on an old directory and an older backup, restore every total, also when run twice."""
+    """The file's own lines, used on an old directory and an older backup, restore every total, also when run
+    twice.
+    """
     script = SCRIPT.read_text(encoding="utf-8")
     loading = re.search(r"^--   tallymark (ingest .*)$", script, re.MULTILINE)
     assert loading is not None

@@ -1,4 +1,6 @@
-"""The configurations of guides/proxy.md, in real proxies in front of a server that knows nothing of Tallymark."""
+"""The configurations of guides/proxy.md, in real proxies in front of a server that knows nothing of
+Tallymark.
+"""
 
 import asyncio
 import base64

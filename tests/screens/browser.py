@@ -128,7 +128,8 @@ class Page:
         """Load a page with all its frames."""
         await self.call("Page.navigate", url=address)
         await self.run(
-            "new Promise((done) => document.readyState === 'complete' ? done() : addEventListener('load', () => done()))"
+            "new Promise((done) => document.readyState === 'complete' ? done() : addEventListener('load', () "
+            "=> done()))"
         )
 
     async def framed(self):
@@ -181,7 +182,9 @@ class Page:
         )
 
     async def violations(self):
-        """Return the serious and critical violations of accessibility that axe finds in the page as it is now."""
+        """Return the serious and critical violations of accessibility that axe finds in the page as it is
+        now.
+        """
         if not await self.run("'axe' in window"):
             await self.run((PACKAGES / "axe-core/axe.min.js").read_text())
         return await self.run(_AXE)
@@ -195,7 +198,10 @@ class Page:
 
 @cache
 def _chromium():
-    """Start a browser that ends with this process, and return its address. A start takes longer than most tests."""
+    """Start a browser that ends with this process, and return its address.
+
+    A start takes longer than most tests.
+    """
     folder = Path(tempfile.mkdtemp())
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     with (folder / "log").open("wb") as log:

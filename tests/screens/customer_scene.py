@@ -75,7 +75,9 @@ async def define(client):
 
 
 async def fill(client):
-    """Let acme, with 5 seats, use 6,500 of 10,000 credits and 120 of 100 exports by `NOW`. kiwi is on the free plan."""
+    """Let acme, with 5 seats, use 6,500 of 10,000 credits and 120 of 100 exports by `NOW`. kiwi is on the
+    free plan.
+    """
     await define(client)
     await client.subscribe("acme", "team", quantity=5)
     await client.advance_clock(to=NOW)

@@ -1,4 +1,6 @@
-"""The demo's made-up usage, with plans and a refusal whose numbers the tests know: enough to fill every screen."""
+"""The demo's made-up usage, with plans and a refusal whose numbers the tests know: enough to fill every
+screen.
+"""
 
 import time
 
@@ -12,7 +14,10 @@ DAYS = 70
 
 
 async def fill(client):
-    """Create the metrics and plans, and send their usage. The first account is over its plan, and has been refused."""
+    """Create the metrics and plans, and send their usage.
+
+    The first account is over its plan, and has been refused.
+    """
     for schema in METRICS:
         await client.metrics.create(schema)
     await client.features.create(
@@ -41,7 +46,10 @@ async def fill(client):
 
 
 async def _sell_plans(client):
-    """Create plans of each kind. The second account has seats, an add-on, credits and a scheduled downgrade."""
+    """Create plans of each kind.
+
+    The second account has seats, an add-on, credits and a scheduled downgrade.
+    """
     tokens, calls = "included_tokens", "included_calls"
     rolling = Allowance(2_000_000, limit="soft", per_seat=True, rollover=Rollover(max=4_000_000, months=2))
     member = Cap("member", 500_000, "day", per="member", if_missing="share", name="Daily limit")

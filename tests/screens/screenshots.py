@@ -15,7 +15,8 @@ from .browser import browser
 
 FOLDER = Path(__file__).parents[2] / "docs" / "images"
 NOW = dt.datetime(2026, 11, 19, 14, tzinfo=dt.UTC)  # within a month, so that estimates have something to say
-# The pictures have no note about their clock. Inter, if it is installed, resembles a desktop's font more than a server's fonts do.
+# The pictures have no note about their clock. Inter, if it is installed, resembles a desktop's font more than
+# a server's fonts do.
 DRESS = """document.body.style.fontFamily = "Inter, system-ui";
     document.querySelector(".test-clock").hidden = true;
     document.activeElement.blur()"""

@@ -1,4 +1,6 @@
-"""What the screens answer without help: why an account was refused, what it has, when that runs out, and what its bill has."""
+"""What the screens answer without help: why an account was refused, what it has, when that runs out, and what
+its bill has.
+"""
 
 import datetime as dt
 
@@ -26,7 +28,10 @@ ROWS = (
 
 @pytest.fixture
 async def world(tmp_path):
-    """Return a client, a tab and the screens' address, on 11 January 2040. Pro includes 1,000 calls, 5 seats and single sign-on."""
+    """Return a client, a tab and the screens' address, on 11 January 2040.
+
+    Pro includes 1,000 calls, 5 seats and single sign-on.
+    """
     async with (
         dev.running(Settings(port=0, data_dir=str(tmp_path), test_clock="2040-01-11")) as node,
         AsyncClient(node.address) as client,
@@ -71,7 +76,10 @@ async def test_the_screens_say_why_acme_was_refused_yesterday(world):
 
 @pytest.mark.long
 async def test_an_account_shows_switches_seats_overage_and_estimates(world):
-    """At 60 a day, the 400 that are left after ten days last into the 17th. At 250 a day, January has 7,750."""
+    """At 60 a day, the 400 that are left after ten days last into the 17th.
+
+    At 250 a day, January has 7,750.
+    """
     client, page, base = world
     await client.subscribe("globex", "scale", when=JANUARY)
     await client.cancel("globex")

@@ -18,7 +18,10 @@ SESSION = Cap("session", 900, "5 hours", from_first_use=True)
 
 
 async def sell(client):
-    """Put acme on a plan with two caps, and let twelve members use it. The last one reaches its cap, and is refused."""
+    """Put acme on a plan with two caps, and let twelve members use it.
+
+    The last one reaches its cap, and is refused.
+    """
     await client.plans.create(Plan("team", {"api": Allowance(5_000, limit="soft", caps=[MEMBER, SESSION])}))
     await client.subscribe("acme", "team")
     usage = {f"member-{number}": number for number in range(1, 12)} | {SCRIPT: 50}

@@ -1,4 +1,6 @@
-"""The Files screen can answer each question about a file, and its preview names the rows that won't be stored."""
+"""The Files screen can answer each question about a file, and its preview names the rows that won't be
+stored.
+"""
 
 import datetime as dt
 import json

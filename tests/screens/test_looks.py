@@ -1,4 +1,6 @@
-"""Every screen, full and empty, at four widths and in both themes: nothing is cut, overlaps, is faint, or scrolls sideways."""
+"""Every screen, full and empty, at four widths and in both themes: nothing is cut, overlaps, is faint, or
+scrolls sideways.
+"""
 
 import asyncio
 import itertools
@@ -73,7 +75,8 @@ async def open_dialog(page, name):
 async def each_dialog(page):
     """Open a dialog of each kind in turn, and yield its id."""
     found = await page.run(
-        f"{OPENERS}.map((one) => [one.closest('section').firstChild.textContent, one.textContent, one.dataset.opens])"
+        f"{OPENERS}.map((one) => [one.closest('section').firstChild.textContent, one.textContent, "
+        "one.dataset.opens])"
     )
     for name in {(section, text): name for section, text, name in found}.values():
         await open_dialog(page, name)

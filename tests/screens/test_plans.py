@@ -1,4 +1,6 @@
-"""What a product manager does with plans and rates, and support with a customer's subscriptions, grants and billing day."""
+"""What a product manager does with plans and rates, and support with a customer's subscriptions, grants and
+billing day.
+"""
 
 import asyncio
 import datetime as dt
@@ -237,7 +239,8 @@ async def test_a_customer_sees_the_plan_and_a_key_is_offered_only_what_it_may_do
     assert "refused" not in (await page.go(f"{base}#/log"))
     assert [one.kind async for one in client.operations.list(key="both")] == []
     token = await page.run(
-        "import('/screens/api.js').then(({ ask }) => ask('/v1/tokens', {}, { method: 'POST', document: { account: 'acme' } }))"
+        "import('/screens/api.js').then(({ ask }) => ask('/v1/tokens', {}, { method: 'POST', document: { "
+        "account: 'acme' } }))"
     )
     await page.load(f"{base}customer#token={token['token']}&features=api&lang=en")
     assert "Pro 2 seats Changes to Starter with 2 seats on" in await shown(

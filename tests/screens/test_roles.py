@@ -1,4 +1,6 @@
-"""The questions that developers, support, finance, product and customers come with, and what they do about the answers."""
+"""The questions that developers, support, finance, product and customers come with, and what they do about
+the answers.
+"""
 
 import asyncio
 import datetime as dt
@@ -361,7 +363,9 @@ async def drop(page, rows):
 
 
 async def test_a_file_that_would_lose_usage_asks_first(world):
-    """The store refuses a row that the preview has passed, and the file has the name of an earlier load with two metrics."""
+    """The store refuses a row that the preview has passed, and the file has the name of an earlier load with
+    two metrics.
+    """
     client, page, base = world
     await page.go(f"{base}#/files")
     header = "account,metric,value,time"

@@ -119,7 +119,10 @@ async def test_figures_stay_up_to_date(node):
 
 
 async def test_a_month_is_compared_with_the_whole_month_before(node):
-    """Also where that has more days. A click on a column sorts the table, and a finished month has a statement."""
+    """Also where that has more days.
+
+    A click on a column sorts the table, and a finished month has a statement.
+    """
     async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
         await client.ingest([Event("acme", "tokens", 40, dt.datetime(2026, 10, 31, 23, tzinfo=dt.UTC))])
         (schema,) = await client.metrics.list()
@@ -151,7 +154,8 @@ async def test_a_table_becomes_a_file_without_formulas(node):
         await page.go(f"http://{node.api_address}/#/metrics/tokens?period=2026-11")
         await page.run(SAVED)
         await page.run(
-            "[...document.querySelectorAll('section')].find((one) => one.innerText.startsWith('Largest accounts')).querySelector('.tools button').click()"
+            "[...document.querySelectorAll('section')].find((one) => one.innerText.startsWith('Largest "
+            "accounts')).querySelector('.tools button').click()"
         )
         text = await page.run("saved[0].text()")
         assert text.splitlines() == [
@@ -243,7 +247,10 @@ async def test_operations_show_what_runs_and_who_has_changed_what(node, monkeypa
 
 
 async def test_a_load_is_applied_and_an_event_voided(node):
-    """With a click, and a second one where something is taken back. The total follows, and its parts explain it."""
+    """With a click, and a second one where something is taken back.
+
+    The total follows, and its parts explain it.
+    """
     async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
         load = await client.loads.create("tokens", "november")
         await client.ingest([Event("acme", load.code, 1_000_000, NOON)])
@@ -297,7 +304,9 @@ async def test_support_sees_a_correction_and_reverts_it(node):
 
 
 async def test_a_sender_says_what_it_has_not_reported(tmp_path):
-    """The usage of an account without a customer stands out, and a paused sender reports nothing until it is resumed."""
+    """The usage of an account without a customer stands out, and a paused sender reports nothing until it is
+    resumed.
+    """
     account = StripeAccount(time.time_ns)
     settings = Settings(
         port=0,

@@ -24,7 +24,8 @@ FIRST_PAGES = {
     "macos": "start/install.html",
     "prepaid": "guides/prepaid-credits.html",
 }
-# Clears the last results, types a query until the index is loaded, and returns the address of the first result.
+# Clears the last results, types a query until the index is loaded, and returns the address of the first
+# result.
 _SEARCH = """async (query) => {
   const dialog = () => [...document.querySelectorAll("*")].find((one) => one.shadowRoot?.querySelector("input"))?.shadowRoot;
   const first = () => dialog()?.querySelector("a[href*='?h=']")?.href;

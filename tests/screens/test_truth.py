@@ -1,4 +1,6 @@
-"""The screens say no more than they know: about a server that is gone, names, allowances, amounts and refused events."""
+"""The screens say no more than they know: about a server that is gone, names, allowances, amounts and refused
+events.
+"""
 
 import datetime as dt
 

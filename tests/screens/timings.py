@@ -1,4 +1,7 @@
-"""Measure the screens over much usage: `python -m tests.screens.timings [EVENTS]`. Each screen is opened with an empty cache."""
+"""Measure the screens over much usage: `python -m tests.screens.timings [EVENTS]`.
+
+Each screen is opened with an empty cache.
+"""
 
 import asyncio
 import statistics
@@ -59,7 +62,8 @@ async def main(events):
                     )
                 heading, first, whole, size = map(statistics.median, zip(*found, strict=True))
                 print(
-                    f"{screen:16} heading {heading:5.0f} ms, first figures {first:5.0f} ms, all figures {whole:5.0f} ms, {size:4.0f} KB"
+                    f"{screen:16} heading {heading:5.0f} ms, first figures {first:5.0f} ms, all figures "
+                    f"{whole:5.0f} ms, {size:4.0f} KB"
                 )
             assert page.errors == []
 

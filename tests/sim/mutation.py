@@ -1,8 +1,9 @@
 """A deliberate defect, and the proof that the simulator catches it.
 
-A mutation replaces attributes of the real classes within a `with` block, so the product's code needs no switches. The search
-for a seed that catches it begins with the seed in `catching_seeds.txt`, and goes on with the test's other seeds if the history
-of that seed has changed. `make catching-seeds` brings the file up to date.
+A mutation replaces attributes of the real classes within a `with` block, so the product's code needs no
+switches. The search for a seed that catches it begins with the seed in `catching_seeds.txt`, and goes on with
+the test's other seeds if the history of that seed has changed. `make catching-seeds` brings the file up to
+date.
 """
 
 from __future__ import annotations
@@ -41,9 +42,10 @@ class Mutation(NamedTuple):
 
 
 def check_caught(mutation: Mutation, profile: Profile, seeds: range, *, rule: str = "") -> Failure:
-    """Check that with the defect one of the seeds breaks the rule, and return that failure. Any rule will do by default.
+    """Check that with the defect one of the seeds breaks the rule, and return that failure.
 
-    Each seed that fails has to pass without the defect, so that the defect is the cause.
+    Any rule will do by default. Each seed that fails has to pass without the defect, so that the defect is
+    the cause.
     """
     name = f"{profile.name}.{mutation.name}"  # two profiles may have a defect of one name
     known = _parsed(CATCHING_SEEDS.read_text()).get(name)

@@ -1,7 +1,7 @@
 """A profile of the simulator, and the one way to run its seeds.
 
-Each folder beside this file that has a `simulation.py` is a profile, and that module names it `PROFILE`. A seed and the
-profile's options determine a run.
+Each folder beside this file that has a `simulation.py` is a profile, and that module names it `PROFILE`. A
+seed and the profile's options determine a run.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class Profile(NamedTuple):
 
     Attributes:
         name: the name of its folder.
-        simulation: makes a run from a seed and options. The run has a `trace`, and its method `run` returns a `Counter` of
-            what has happened.
+        simulation: makes a run from a seed and options. The run has a `trace`, and its method `run` returns a
+            `Counter` of what has happened.
         options: the type of its options.
     """
 
@@ -83,7 +83,10 @@ class Profile(NamedTuple):
         raise found
 
     def check(self, seeds: Iterable[int], options: BaseOptions | None = None) -> Counter[str]:
-        """Run seeds for a test, and return what has happened in all of them. The first failure ends it, with its report."""
+        """Run seeds for a test, and return what has happened in all of them.
+
+        The first failure ends it, with its report.
+        """
         try:
             return sum((self.run_seed(seed, options) for seed in seeds), Counter[str]())
         except Failure as failure:
@@ -111,7 +114,10 @@ def profile_named(name: str) -> Profile:
 
 @contextlib.contextmanager
 def reported(simulation: Any) -> Iterator[None]:
-    """Turn an error of a run into a `Failure`. The run's `defect`, found where nobody could raise it, comes first."""
+    """Turn an error of a run into a `Failure`.
+
+    The run's `defect`, found where nobody could raise it, comes first.
+    """
     try:
         yield
     except BaseException as error:
@@ -126,8 +132,8 @@ def reported(simulation: Any) -> Iterator[None]:
 def undisturbed() -> Iterator[None]:
     """Silence the log of processes that are meant to fail, and collect their garbage only between runs.
 
-    The tasks of a killed process stop in the middle. Collecting them closes unfinished coroutines, about which Python
-    prints warnings.
+    The tasks of a killed process stop in the middle. Collecting them closes unfinished coroutines, about
+    which Python prints warnings.
     """
     was_enabled = gc.isenabled()
     hook, at_exit = sys.unraisablehook, hosts._process.at_exit
@@ -154,7 +160,10 @@ def undisturbed() -> Iterator[None]:
 
 
 def _collect_the_run() -> None:
-    """Free the processes of a run. Each reserves terabytes of addresses, so a few dozen runs that stay would use up all."""
+    """Free the processes of a run.
+
+    Each reserves terabytes of addresses, so a few dozen runs that stay would use up all.
+    """
     # Unfinished coroutines run more code when they are closed, which takes further rounds.
     for _ in range(_COLLECTIONS_MAX):
         # A killed server closes no connection, and its loop's turn names the connections that were read last.

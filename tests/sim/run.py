@@ -1,4 +1,7 @@
-"""Run seeds of one profile of the simulator, as `make sim` does. A failure prints its trace and the command that repeats it."""
+"""Run seeds of one profile of the simulator, as `make sim` does.
+
+A failure prints its trace and the command that repeats it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ Outcome = Counter[str] | Failure
 def outcomes(
     profile: Profile, options: BaseOptions, seeds: range, workers: int, seconds: float = math.inf
 ) -> Iterator[Outcome]:
-    """Run seeds in child processes, and yield the outcome of each. A worker starts no second seed after `seconds`."""
+    """Run seeds in child processes, and yield the outcome of each.
+
+    A worker starts no second seed after `seconds`.
+    """
     context = multiprocessing.get_context("fork")
     deadline = time.perf_counter() + seconds
     running = {}
@@ -61,7 +67,8 @@ def outcomes(
 
 def _work(profile: Profile, options: BaseOptions, seeds: range, deadline: float, sender: Connection) -> None:
     sys.unraisablehook = lambda _: None  # killed processes leave unfinished coroutines
-    # A seed that hangs ends the worker, with its stack. The timer thread of faulthandler would deadlock after a fork.
+    # A seed that hangs ends the worker, with its stack. The timer thread of faulthandler would deadlock after
+    # a fork.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     faulthandler.register(signal.SIGALRM, file=sys.__stderr__, chain=True)
     for seed in seeds:
@@ -124,7 +131,8 @@ def main() -> int:
                 break
             print(f"{str(outcome).splitlines()[0]}\nrepeat: {profile.command(outcome.seed, options)}")
     print(
-        f"{profile.name}: {passed} seeds passed, {failed} failed, from {args.start} on, in {time.perf_counter() - began:.0f} s"
+        f"{profile.name}: {passed} seeds passed, {failed} failed, from {args.start} on, in "
+        f"{time.perf_counter() - began:.0f} s"
     )
     if happened:
         print("  in all:", ", ".join(f"{name} {count}" for name, count in sorted(happened.items())))

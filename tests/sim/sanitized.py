@@ -1,8 +1,9 @@
 """What the simulator needs to run with the sanitized native core.
 
-The sanitizers end the process at the first access to memory that isn't an array's own. They watch arrays that come from `malloc`,
-and the larger an array, the more such a watch costs. So buffers for cells on their way to files are as large as a simulated
-partition needs, in place of the tens of megabytes that serve a million cells.
+The sanitizers end the process at the first access to memory that isn't an array's own. They watch arrays that
+come from `malloc`, and the larger an array, the more such a watch costs. So buffers for cells on their way to
+files are as large as a simulated partition needs, in place of the tens of megabytes that serve a million
+cells.
 """
 
 from __future__ import annotations

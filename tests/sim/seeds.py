@@ -28,7 +28,9 @@ def batches(seeds: range, *marks: pytest.MarkDecorator, size: int = 20) -> list[
 
 
 def check_reproducible(profile: Profile, seeds: range) -> None:
-    """Check that each seed gives the same history, event by event, in two processes with different hash seeds."""
+    """Check that each seed gives the same history, event by event, in two processes with different hash
+    seeds.
+    """
     first, second = (
         subprocess.run(
             [sys.executable, "-c", _PRINT_DIGESTS.format(name=profile.name, seeds=seeds)],

@@ -1,4 +1,7 @@
-"""Seeds that have found a defect. A seed that fails in `make test-long` gets a test here, named after the defect."""
+"""Seeds that have found a defect.
+
+A seed that fails in `make test-long` gets a test here, named after the defect.
+"""
 
 from __future__ import annotations
 
@@ -20,17 +23,23 @@ def test_sim_an_early_offer() -> None:
 
 
 def test_sim_an_unanswered_take_for_a_new_name() -> None:
-    """An unanswered `take` was not taken back if the client had to learn the number of the account's name first."""
+    """An unanswered `take` was not taken back if the client had to learn the number of the account's name
+    first.
+    """
     calls.PROFILE.check([40], calls.Options(scripts=("refusals", "takes"), names=True))
 
 
 def test_sim_an_abandoned_snapshot_during_an_erasure() -> None:
-    """A snapshot that nobody fetched kept archive files of an erased account for ever, so the erasure never finished."""
+    """A snapshot that nobody fetched kept archive files of an erased account for ever, so the erasure never
+    finished.
+    """
     erasures.PROFILE.check([54])
 
 
 def test_sim_a_power_failure_after_an_erasure() -> None:
-    """An erasure was finished before the removal of an archive file was durable, and a power failure brought the file back."""
+    """An erasure was finished before the removal of an archive file was durable, and a power failure brought
+    the file back.
+    """
     erasures.PROFILE.check([1_036])
 
 
@@ -45,12 +54,16 @@ def test_sim_moved_credits_after_all_gateways_restart() -> None:
 
 
 def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
-    """The report log refused the entries of an erased account because they named the payer, so the sender failed for ever."""
+    """The report log refused the entries of an erased account because they named the payer, so the sender
+    failed for ever.
+    """
     bills.PROFILE.check([1_344], bills.Options(plans=False))
 
 
 def test_sim_usage_that_moves_into_the_hours_that_a_sender_reports() -> None:
-    """A void of an old event and a late event cancelled out in a closed line, so the sender's report had no counterpart."""
+    """A void of an old event and a late event cancelled out in a closed line, so the sender's report had no
+    counterpart.
+    """
     bills.PROFILE.check([5_066])
 
 
@@ -60,7 +73,9 @@ def test_sim_a_correction_of_a_sealed_day_of_joined_accounts() -> None:
 
 
 def test_sim_an_old_void_during_a_review() -> None:
-    """A review had read the marks before the void, and left it to a sender, which reports nothing older than 34 days."""
+    """A review had read the marks before the void, and left it to a sender, which reports nothing older than
+    34 days.
+    """
     bills.PROFILE.check([6_186])
 
 
@@ -80,5 +95,7 @@ def test_sim_a_load_that_is_replaced_before_its_call_is_retried() -> None:
 
 
 def test_sim_a_grant_in_one_record_with_usage() -> None:
-    """Its recount waited for a second after a late event's, so an alert was raised from a provisional balance."""
+    """Its recount waited for a second after a late event's, so an alert was raised from a provisional
+    balance.
+    """
     calls.PROFILE.check([7_120_025])

@@ -1,14 +1,17 @@
-"""What one customer was entitled to, and what it owes. The count knows only Stripe's periods, the price list and the usage.
+"""What one customer was entitled to, and what it owes.
+
+The count knows only Stripe's periods, the price list and the usage.
 
 - Usage is judged by the subscription that Stripe had in its second.
-- Each of Stripe's periods has one allowance. A change of plan or seats inside the period changes its size, and keeps its usage.
-- A first period that ends at a chosen anchor has the share of the allowance that its time is of a whole period. A change inside
-  it adds the difference for the time that is left. Both are rounded down.
+- Each of Stripe's periods has one allowance. A change of plan or seats inside the period changes its size,
+  and keeps its usage.
+- A first period that ends at a chosen anchor has the share of the allowance that its time is of a whole
+  period. A change inside it adds the difference for the time that is left. Both are rounded down.
 - Usage beyond the allowance is due if the plan has a metered price for it, and the period is no trial.
 - Without a subscription that is `trialing`, `active` or `past_due`, nothing is allowed, and nothing is due.
 
-A period is **disturbed** if Stripe can't bill all of its usage, however quick a sender is: the period is cut short, its metered
-price is swapped, or some of its usage reaches the server too late for its invoice.
+A period is **disturbed** if Stripe can't bill all of its usage, however quick a sender is: the period is cut
+short, its metered price is swapped, or some of its usage reaches the server too late for its invoice.
 """
 
 from __future__ import annotations

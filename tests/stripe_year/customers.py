@@ -139,7 +139,10 @@ class Customer:
         return prices | ({metered_price(plan, is_shared=self._shares_price): 0} if offer.metered else {})
 
     def _yearly(self, plan: str) -> tuple[str, str]:
-        """Return a plan and an interval that are paid yearly. Only the flexible mode can bill its overage monthly."""
+        """Return a plan and an interval that are paid yearly.
+
+        Only the flexible mode can bill its overage monthly.
+        """
         return plan if self._mode == "flexible" and OFFERS[plan].metered else "annual", "year"
 
     def _subscribe(self, plan: str, interval: str) -> None:

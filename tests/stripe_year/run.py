@@ -1,8 +1,10 @@
-"""Moves a server's test clock through the customers' months, and holds its takes and its reports to the count.
+"""Moves a server's test clock through the customers' months, and holds its takes and its reports to the
+count.
 
-The stand-in follows the server's clock, and the customers act at their own seconds. The run **visits** the server at some
-times: it then delivers the webhooks that aren't lost, stores the usage since the last visit, and takes from hard limits. A real
-sender runs each minute. Here it runs at each visit, and a visit lies in the hour after each period that has usage left to report.
+The stand-in follows the server's clock, and the customers act at their own seconds. The run **visits** the
+server at some times: it then delivers the webhooks that aren't lost, stores the usage since the last visit,
+and takes from hard limits. A real sender runs each minute. Here it runs at each visit, and a visit lies in
+the hour after each period that has usage left to report.
 """
 
 from __future__ import annotations
@@ -142,13 +144,18 @@ class Run:
     # ------------------------------------------------------------ visits
 
     def _watch(self, customer: str, time_s: int) -> None:
-        """Perhaps take just before and after a time. The first visit makes the follower poll, so that only a webhook can tell it more."""
+        """Perhaps take just before and after a time.
+
+        The first visit makes the follower poll, so that only a webhook can tell it more.
+        """
         if self._rng.random() < self._watched:
             for visit_s in (time_s - 20, time_s + 2, time_s + MAKE_UP_S):
                 heapq.heappush(self._visits, Visit(visit_s, customer, 0))
 
     def _is_needed(self, visit: Visit, visited_s: int) -> bool:
-        """Return whether a visit is for a take, or its period may have usage that the last visit has left to report."""
+        """Return whether a visit is for a take, or its period may have usage that the last visit has left to
+        report.
+        """
         if not visit.period_end_s:
             return True
         is_busy = self._customers[visit.customer].is_busy(visited_s - REPORTED_S, visit.period_end_s)
@@ -189,7 +196,10 @@ class Run:
             )
 
     async def _deliver_webhooks(self) -> set[str]:
-        """Tell the count of Stripe's new events, and the server of most. Return the accounts that they concern."""
+        """Tell the count of Stripe's new events, and the server of most.
+
+        Return the accounts that they concern.
+        """
         events, self._stripe.events, changed, kept = self._stripe.events, [], set(), []
         for event in events:
             customer = event["data"]["object"]["customer"]

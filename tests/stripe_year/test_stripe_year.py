@@ -1,4 +1,6 @@
-"""Stripe's invoices, the senders' lists and the hard limits equal the count; and the count finds what is wrong."""
+"""Stripe's invoices, the senders' lists and the hard limits equal the count; and the count finds what is
+wrong.
+"""
 
 from collections import Counter
 
@@ -44,7 +46,9 @@ async def test_a_few_customers_are_served_and_billed_as_stripe_has_them():
 
 
 def differences(*usage, invoiced=(), listed=(), lost=(), second_s=30 * DAY_S):
-    """Return the differences of a subscriber of 5,000 calls and 100 exports, whose second period begins at `second_s`."""
+    """Return the differences of a subscriber of 5,000 calls and 100 exports, whose second period begins at
+    `second_s`.
+    """
     count = Count()
     for start_s in (0, second_s):
         period = {"current_period_start": start_s, "current_period_end": start_s + 30 * DAY_S}

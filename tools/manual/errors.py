@@ -12,14 +12,15 @@ def page() -> Iterator[str]:
     """Yield the page's blocks."""
     yield "# Errors"
     yield (
-        "A failed call has an error code. A rejected event has a reason, and the other events of its call are stored. "
+        "A failed call has an error code. A rejected event has a reason, and the other events of its call "
+        "are stored. "
         "[HTTP](http.md) and the command write both in lower case."
     )
     yield "## Exceptions of the Python SDK"
     kinds = [getattr(tallymark, name) for name in tallymark.__all__]
     errors = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Exception)]
     rows = [
-        (f"`{kind.__name__}`", f"`{kind.__mro__[1].__name__}`", (inspect.getdoc(kind) or "").split("\n\n")[0])
+        (f"`{kind.__name__}`", f"`{kind.__mro__[1].__name__}`", _meaning(kind))
         for kind in sorted(errors, key=lambda kind: len(kind.__mro__))
     ]
     yield table(("exception", "subclass of", "meaning"), rows)
@@ -29,3 +30,8 @@ def page() -> Iterator[str]:
             ("name", "number", "meaning"),
             [(f"`{one.name}`", one.value, one.comment) for one in fields_of(codes)],
         )
+
+
+def _meaning(kind: type[Exception]) -> str:
+    """Return the docstring of an exception on one line, without the list of its attributes."""
+    return " ".join((inspect.getdoc(kind) or "").partition("\n\nAttributes:")[0].split())

@@ -66,7 +66,7 @@ def page() -> Iterator[str]:
     yield "## Documents"
     for name, schema in sorted(document["components"]["schemas"].items()):
         yield f"### {name}"
-        yield schema.get("description", "").split("\n\n")[0]
+        yield " ".join(schema.get("description", "").split())
         rows = [
             (_name(field, field in schema.get("required", ())), _type(one), _meaning(one))
             for field, one in schema.get("properties", {}).items()

@@ -1,4 +1,7 @@
-"""The page on limits. `limits.md` beside this module is its text, with the name of a constant in place of each number."""
+"""The page on limits.
+
+`limits.md` beside this module is its text, with the name of a constant in place of each number.
+"""
 
 import re
 from collections.abc import Iterator

@@ -1,6 +1,7 @@
-"""Builds the site with Zensical: `python -m tools.manual.site FOLDER`. Examples in several languages become tabs, and `llms.txt` is added.
+"""Builds the site with Zensical: `python -m tools.manual.site FOLDER`.
 
-In the Markdown sources such examples are plain code blocks that follow each other, so they read well in the repository, too.
+Examples in several languages become tabs, and `llms.txt` is added. In the Markdown sources such examples are
+plain code blocks that follow each other, so they read well in the repository, too.
 """
 
 import re
@@ -46,7 +47,10 @@ def _llms_txt() -> str:
 
 
 def build(site: Path) -> None:
-    """Build the site into a folder, with the Markdown sources beside the pages. A broken link fails the build."""
+    """Build the site into a folder, with the Markdown sources beside the pages.
+
+    A broken link fails the build.
+    """
     with tempfile.TemporaryDirectory() as folder:
         project = Path(folder)
         shutil.copy(_CONFIG, project)

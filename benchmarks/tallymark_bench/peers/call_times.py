@@ -1,7 +1,8 @@
 """Times what metering adds to an application's request: `track` and a local `take`, beside one `INCR` of redis-py.
 
-Each call is timed by itself, on the blocking clients, while the background thread stores the events in a real server. Redis has
-no persistence. The calls come back to back, and with the pauses of an application that waits for its requests.
+Each call is timed by itself, on the blocking clients, while the background thread stores the events in a real
+server. Redis has no persistence. The calls come back to back, and with the pauses of an application that
+waits for its requests.
 """
 
 from __future__ import annotations
@@ -113,7 +114,10 @@ def _rounds(client: Client, redis: Redis, seconds: float) -> list[CallTime]:
 
 
 async def measure(seconds: float) -> list[CallTime]:
-    """Run both servers, and time the calls in turns. `seconds` is for one call at one pace, all rounds together."""
+    """Run both servers, and time the calls in turns.
+
+    `seconds` is for one call at one pace, all rounds together.
+    """
     async with running_redis(is_durable=False) as (port, password):
         with _client() as client, Redis(host="127.0.0.1", port=port, password=password) as redis:
             return _rounds(client, redis, seconds)

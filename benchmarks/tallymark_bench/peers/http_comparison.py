@@ -30,9 +30,10 @@ LOADS: Final = {
 
 
 async def ratios(run: Callable[[bool], Awaitable[float]], pairs: int) -> list[float]:
-    """Return for each pair this checkout's rate over the other's. `run` measures this checkout, or else the other.
+    """Return for each pair this checkout's rate over the other's.
 
-    A pair has four runs, in an order in which a steady change of the machine's speed cancels out.
+    `run` measures this checkout, or else the other. A pair has four runs, in an order in which a steady
+    change of the machine's speed cancels out.
     """
     found = []
     for pair in range(pairs):

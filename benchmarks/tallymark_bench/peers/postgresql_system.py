@@ -20,8 +20,8 @@ from tallymark_bench.peers.work import CALLERS, Batch
 from tallymark_bench.server_readings import free_port
 
 _USER = "bench"
-# Batches keep a processor busy and lock many totals: more of them at once than twice the processors only wait for each
-# other.
+# Batches keep a processor busy and lock many totals: more of them at once than twice the processors only wait
+# for each other.
 _BATCHES_MAX = 2 * (os.cpu_count() or 1)
 
 _TABLES = """
@@ -117,15 +117,16 @@ def _settings(port: int) -> dict[str, object]:
         "shared_buffers": f"{memory // 4 // 2**20}MB",
         "max_wal_size": "16GB",
         "wal_compression": "lz4",
-        # About half of the time of a synced write, as the manual advises. A lone caller doesn't wait (commit_siblings).
+        # About half of the time of a synced write, as the manual advises. A lone caller doesn't wait
+        # (commit_siblings).
         "commit_delay": 100,
     }
 
 
 async def _prepare(opened: Any) -> _Connection:
     prepared = _Connection(*[await opened.prepare(text) for text in (_STORE, _STORE_ONE, _TOTAL)])
-    # asyncpg leaves the transaction of a preparation open until the next query. An open transaction on an idle
-    # connection would keep PostgreSQL from removing the old versions of rows.
+    # asyncpg leaves the transaction of a preparation open until the next query. An open transaction on an
+    # idle connection would keep PostgreSQL from removing the old versions of rows.
     await opened.execute("select 1")
     return prepared
 

@@ -45,7 +45,10 @@ class MeteringSystem(Protocol):
 
 
 class Workload:
-    """Makes the events for one system. Two workloads with the same seed make the same events in the same order."""
+    """Makes the events for one system.
+
+    Two workloads with the same seed make the same events in the same order.
+    """
 
     def __init__(self, seed: int = 1) -> None:
         rng = np.random.default_rng(seed)

@@ -1,7 +1,8 @@
 """A subscription business that replaces 5% of its customers each month, and its own record of what they used.
 
-There are four metrics: a sum with a declared and an undeclared dimension, a count, a unique count and an amount over time. One
-plan has two features, rollover and a daily cap. Each month has late events, voids and top-ups.
+There are four metrics: a sum with a declared and an undeclared dimension, a count, a unique count and an
+amount over time. One plan has two features, rollover and a daily cap. Each month has late events, voids and
+top-ups.
 """
 
 from __future__ import annotations

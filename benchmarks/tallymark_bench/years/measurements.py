@@ -117,7 +117,10 @@ def _first_screen(month: int) -> list[str]:
 
 
 async def wrong_adjustments(server: Server, business: Business, month: int) -> tuple[float, list[str]]:
-    """Send late events for the first month. Return the milliseconds of each with its adjustments, and what is wrong with these."""
+    """Send late events for the first month.
+
+    Return the milliseconds of each with its adjustments, and what is wrong with these.
+    """
     client, wrong, cost_s = server.client, [], 0.0
     customers = business.customers_of(1)
     # Those that have stayed longest, and some that have left.
@@ -152,9 +155,10 @@ async def _adjustments(server: Server, code: str, account: int) -> Sequence[Adju
 
 
 async def daily_writes(data: Path, business: Business, minutes: float) -> float:
-    """Send one event a second to a server with default settings. Return the bytes that it would write in a day.
+    """Send one event a second to a server with default settings.
 
-    The kernel counts whole pages, and bytes that are written again.
+    Return the bytes that it would write in a day. The kernel counts whole pages, and bytes that are written
+    again.
     """
     async with running(data) as server:
         await server.wait_quiet()

@@ -39,7 +39,10 @@ class Server:
         return int(re.findall(rf"^{field}:\s+(\d+)", text, re.MULTILINE)[0])
 
     async def advance_clock(self, to_ns: int) -> None:
-        """Move the test clock. Shedding a month of 100,000 accounts can take longer than the call's default timeout."""
+        """Move the test clock.
+
+        Shedding a month of 100,000 accounts can take longer than the call's default timeout.
+        """
         await self.client.advance_clock(to=to_ns, timeout=_CALL_S)
 
     async def wait_quiet(self) -> None:

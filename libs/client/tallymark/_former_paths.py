@@ -44,7 +44,8 @@ _PRESENT: Final = {
     "reading.querying": "reading.queries",
 }
 
-# Names that lay in another module than their present neighbours: by module and name the present name in `tallymark`.
+# Names that lay in another module than their present neighbours: by module and name the present name in
+# `tallymark`.
 _NAMES: Final = {
     ("backfilling", "backfill"): "AsyncClient.backfill",
     ("blocking_corrections", "CorrectionCalls"): "Client",

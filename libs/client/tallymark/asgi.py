@@ -34,19 +34,23 @@ _OK: Final = 200
 class MeteringMiddleware:
     """Counts each HTTP request before the application gets it, and responds with 429 if the account has too little left.
 
-    The client needs no `connect`. When the ASGI server shuts down, the middleware stores the client's events and releases its
-    shares. Errors of `take` and `track`, such as `OutboxFullError`, fail the request, so no request is served without being
-    counted. A browser's preflight costs nothing, and its response has no body.
+    The client needs no `connect`. When the ASGI server shuts down, the middleware stores the client's events
+    and releases its shares. Errors of `take` and `track`, such as `OutboxFullError`, fail the request, so no
+    request is served without being counted. A browser's preflight costs nothing, and its response has no
+    body.
 
     Args:
         app: the application.
         client: one that belongs to no other event loop.
-        account: returns the account of a request's ASGI scope. None or "" stands for a request that isn't metered.
+        account: returns the account of a request's ASGI scope. None or "" stands for a request that isn't
+            metered.
         take: the metric of which each request takes 1, with `local=True`. It must draw on a feature.
         track: the metric of which each request that is served tracks 1, without a limit.
         timeout: in seconds, for a take that the server has to decide.
-        otherwise: whether a request is served if the server doesn't decide in time, as in `take`. If not, the status is 503.
-        refund_errors: whether a request costs nothing if its status is 500 or above, or it raises before it has a status.
+        otherwise: whether a request is served if the server doesn't decide in time, as in `take`. If not, the
+            status is 503.
+        refund_errors: whether a request costs nothing if its status is 500 or above, or it raises before it
+            has a status.
         websockets: whether the handshake of a WebSocket is a request.
     """
 

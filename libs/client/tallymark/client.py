@@ -1,4 +1,7 @@
-"""`AsyncClient`: construction, connecting, closing, forks and event loops. It inherits its calls from the subpackages."""
+"""`AsyncClient`: construction, connecting, closing, forks and event loops.
+
+It inherits its calls from the subpackages.
+"""
 
 from __future__ import annotations
 
@@ -64,24 +67,29 @@ class AsyncClient(
 ):
     """A Tallymark client for asyncio code.
 
-    Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last.
-    The client is bound to the event loop on which it connected, until that loop ends. Any number of tasks may share it, so
-    one client per process is enough. After a fork, the client in the child process reconnects with a new producer id.
+    Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` first and `close()`
+    last. The client is bound to the event loop on which it connected, until that loop ends. Any number of
+    tasks may share it, so one client per process is enough. After a fork, the client in the child process
+    reconnects with a new producer id.
 
-    Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in seconds.
+    Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in
+    seconds.
 
     Args:
         addresses: gateway addresses, as "host:port". The client uses any gateway that responds.
         timeout: the default `timeout` of every call, in seconds.
-        key: a key or a customer token, if the cluster requires one. None uses the environment variable `TALLYMARK_KEY`, if set.
-        tls: True encrypts and trusts the system's certificate authorities (CAs). A path encrypts and trusts the CA in
-            that file. An `ssl.SSLContext` is used as given. None uses the file named by `TALLYMARK_CA`, or else no
-            encryption. Only False allows sending a key to another machine unencrypted.
-        outbox: a folder on a local disk in which tracked events wait, so that they survive the process. The processes of one
-            machine may share it if their keys have the same rights. None keeps tracked events in memory.
+        key: a key or a customer token, if the cluster requires one. None uses the environment variable
+            `TALLYMARK_KEY`, if set.
+        tls: True encrypts and trusts the system's certificate authorities (CAs). A path encrypts and trusts
+            the CA in that file. An `ssl.SSLContext` is used as given. None uses the file named by
+            `TALLYMARK_CA`, or else no encryption. Only False allows sending a key to another machine
+            unencrypted.
+        outbox: a folder on a local disk in which tracked events wait, so that they survive the process. The
+            processes of one machine may share it if their keys have the same rights. None keeps tracked
+            events in memory.
         outbox_bytes: the most that tracked events may fill, in the folder or in memory.
-        on_refused: is called with a `RefusedEvent` for each tracked event that the server refuses. It runs on the client's
-            event loop, and must not block. None logs an error.
+        on_refused: is called with a `RefusedEvent` for each tracked event that the server refuses. It runs on
+            the client's event loop, and must not block. None logs an error.
 
     Raises:
         InvalidRequestError: the key would leave this machine unencrypted, or the CA file can't be used.
@@ -183,9 +191,10 @@ class AsyncClient(
     ) -> T:
         """Return a copy of a client of OpenAI or Anthropic whose calls are limited and billed: `client.meter(OpenAI(), "ai")`.
 
-        Each call reserves what it can cost for the account of `billed_to`, and then settles the provider's count. Before the model is
-        called, it raises `LimitReachedError` if too little is left, `InvalidRequestError` if it has no account or no rate, and
-        `UnavailableError` in an outage. A `Client` meters blocking clients, and an `AsyncClient` asynchronous ones. Neither needs `connect`.
+        Each call reserves what it can cost for the account of `billed_to`, and then settles the provider's
+        count. Before the model is called, it raises `LimitReachedError` if too little is left,
+        `InvalidRequestError` if it has no account or no rate, and `UnavailableError` in an outage. A `Client`
+        meters blocking clients, and an `AsyncClient` asynchronous ones. Neither needs `connect`.
 
         Args:
             provider: such as `OpenAI()` or `AsyncAnthropic()`. It stays unmetered itself.
@@ -240,9 +249,10 @@ class AsyncClient(
     async def close(self, *, timeout: float = CLOSE_SECONDS) -> int:
         """Wait up to `timeout` seconds for tracked events and calls in flight, then close the connections.
 
-        Returns how many tracked events aren't known to be stored. They stay in the outbox; without one, they may be lost.
-        The blocks of `reserve` that still run are settled with the usage that they have reported. Calls that are still in
-        flight raise `UnavailableError`. Alert subscriptions raise it immediately. A closed client can't be reused.
+        Returns how many tracked events aren't known to be stored. They stay in the outbox; without one, they
+        may be lost. The blocks of `reserve` that still run are settled with the usage that they have
+        reported. Calls that are still in flight raise `UnavailableError`. Alert subscriptions raise it
+        immediately. A closed client can't be reused.
         """
         return await self._disconnect(timeout, is_closing=True, is_last=True)
 

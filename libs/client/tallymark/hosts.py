@@ -46,8 +46,8 @@ def new_lock() -> threading.Lock:
 def start_thread(run: Callable[[], None]) -> None:
     """Start a daemon thread of the system.
 
-    Under gevent a `Thread` is a greenlet. An event loop in it would count as running for all requests of the worker, which
-    Django's ORM refuses, and would go on in the child of a fork.
+    Under gevent a `Thread` is a greenlet. An event loop in it would count as running for all requests of the
+    worker, which Django's ORM refuses, and would go on in the child of a fork.
     """
     if _is_gevent():
         sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
@@ -115,9 +115,10 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 def after_task(notify: Callable[[bool], None]) -> Callable[[], None] | None:
-    """Have a function told at the end of the caller's task whether that was cancelled. Return a function that undoes this; None without a task.
+    """Have a function told at the end of the caller's task whether that was cancelled.
 
-    In a worker thread of anyio, where FastAPI runs plain functions and generators, the task is the owner of the thread's cancel scope.
+    Return a function that undoes this; None without a task. In a worker thread of anyio, where FastAPI runs
+    plain functions and generators, the task is the owner of the thread's cancel scope.
     """
     scope: Any = None
     if asyncio._get_running_loop() is not None:
@@ -143,7 +144,10 @@ def after_task(notify: Callable[[bool], None]) -> Callable[[], None] | None:
 
 
 def collect_garbage(monotonic_ns: Callable[[], int]) -> bool:
-    """Run the garbage collector, unless the program has switched it off. Return False if that has to wait, to bound its cost."""
+    """Run the garbage collector, unless the program has switched it off.
+
+    Return False if that has to wait, to bound its cost.
+    """
     begun_ns = monotonic_ns()
     if begun_ns < _process.next_collection_ns:
         return False
@@ -172,7 +176,10 @@ class _PidMark:
 
 
 def new_fork_mark() -> ForkMark:
-    """Return a mark of this process. On Linux it is memory that a child gets zeroed, because `getpid` would add an eighth to each `track`."""
+    """Return a mark of this process.
+
+    On Linux it is memory that a child gets zeroed, because `getpid` would add an eighth to each `track`.
+    """
     page = page_wiped_on_fork()
     if page is None:
         return _PidMark()
@@ -220,7 +227,8 @@ def _enter_child() -> None:
 def may_fork_in_c() -> bool:
     """Return whether this is the uWSGI process that forks the workers.
 
-    It forks without the interpreter's lock. If another thread holds that lock then, the worker hangs for ever.
+    It forks without the interpreter's lock. If another thread holds that lock then, the worker hangs for
+    ever.
     """
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None or uwsgi.worker_id() or uwsgi.mule_id():
@@ -272,7 +280,10 @@ def _hook_multiprocessing(_: _Process) -> None:
 
 
 def hook_uvicorn() -> None:
-    """Finish after uvicorn's shutdown, which answers a SIGTERM by killing the process. A program may import uvicorn at any time."""
+    """Finish after uvicorn's shutdown, which answers a SIGTERM by killing the process.
+
+    A program may import uvicorn at any time.
+    """
     server_type: Any = getattr(sys.modules.get("uvicorn.server"), "Server", None)
     if server_type is None or _process.is_uvicorn_hooked:
         return

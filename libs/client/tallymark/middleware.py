@@ -93,7 +93,10 @@ class Charge:
         return takes.take(self._account, self.request.metric_code, 1, None, self.request.own_id)
 
     def admit(self, taken: Taken | None) -> Response | None:
-        """Return the response to a refused request, or None after counting a request that is served. Raises as `track`."""
+        """Return the response to a refused request, or None after counting a request that is served.
+
+        Raises as `track`.
+        """
         if taken is not None and not taken:
             if taken.reason is Reason.NO_FEATURE:
                 raise InvalidRequestError(

@@ -26,8 +26,8 @@ _OK: Final = 200
 class MeteringMiddleware:
     """Counts each request before the application gets it, and responds with 429 if the account has too little left.
 
-    The arguments and the rules are those of `tallymark.asgi.MeteringMiddleware`, but `client` is a `Client`, and `account` gets a
-    request's WSGI environment. The handshake of a WebSocket is a request like any other.
+    The arguments and the rules are those of `tallymark.asgi.MeteringMiddleware`, but `client` is a `Client`,
+    and `account` gets a request's WSGI environment. The handshake of a WebSocket is a request like any other.
     """
 
     def __init__(

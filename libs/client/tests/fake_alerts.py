@@ -1,9 +1,9 @@
 """Alerts instances that do as they are told, over one list of records by partition.
 
-`AlertLog` is what all instances see; `FakeAlerts` is one address. A test raises alerts with `log.add(...)`; fetches
-without a match are held until then, or until `instance.release()`. `log.wait_fetch()` waits for a subscriber to ask.
-`instance.script` holds what becomes of the next fetches instead: an error, None (the connection is lost), or a
-function of the call.
+`AlertLog` is what all instances see; `FakeAlerts` is one address. A test raises alerts with `log.add(...)`;
+fetches without a match are held until then, or until `instance.release()`. `log.wait_fetch()` waits for a
+subscriber to ask. `instance.script` holds what becomes of the next fetches instead: an error, None (the
+connection is lost), or a function of the call.
 """
 
 import asyncio
@@ -45,7 +45,9 @@ class AlertLog:
         self._fetched.set()
 
     async def wait_fetch(self):
-        """Wait for the next fetch at any instance, or only for a turn of the loop while the newest one is held."""
+        """Wait for the next fetch at any instance, or only for a turn of the loop while the newest one is
+        held.
+        """
         if self.is_read:
             await asyncio.sleep(0)
         else:

@@ -1,7 +1,7 @@
 """A cluster in memory behind real sockets: gateways that do as they are told, over one exactly-once log.
 
-`FakeCluster` keeps what is stored; `FakeGateway` is one address of it. A test scripts what happens to the next
-chunks with `gateway.script.append(action)`; without a script every chunk is stored and answered.
+`FakeCluster` keeps what is stored; `FakeGateway` is one address of it. A test scripts what happens to the
+next chunks with `gateway.script.append(action)`; without a script every chunk is stored and answered.
 """
 
 import asyncio

@@ -139,7 +139,9 @@ async def test_resumed_from_offsets_that_went_through_json(client, log):
 
 
 async def test_filters_travel(client, log, instance):
-    """Filters are sent sorted and without repeats; one string is one code, one number one account, None means all."""
+    """Filters are sent sorted and without repeats; one string is one code, one number one account, None means
+    all.
+    """
     log.add(1, 2, 3)
     log.add(2, metric="n")
     async with client.alerts.subscribe(account_ids={3, 2}, metric_codes="n", since={}) as sub:
@@ -201,7 +203,9 @@ async def test_a_partition_that_the_cluster_has_not(client):
 
 
 async def test_a_consumer_that_falls_behind(client, log, instance):
-    """If the consumer falls behind, reading stops, dropped alerts are read again, and none is lost or out of order."""
+    """If the consumer falls behind, reading stops, dropped alerts are read again, and none is lost or out of
+    order.
+    """
     async with client.alerts.subscribe(buffer=4) as sub:
         for account in range(100):
             log.add(account)
@@ -245,7 +249,9 @@ async def test_long_polls_that_end_without_a_match_go_on_from_where_they_came(cl
 
 
 async def test_another_instance_goes_on(gateway, log, instance):
-    """When an instance dies, the next one answers from the cursor; when all are gone, the first that returns does."""
+    """When an instance dies, the next one answers from the cursor; when all are gone, the first that returns
+    does.
+    """
     async with FakeAlerts(log) as other, AsyncClient([gateway.address], timeout=5) as client:
         gateway.alerts_addresses = [instance.address, other.address]
         log.add(1)
@@ -382,7 +388,9 @@ async def test_closing_the_client_ends_subscriptions(client, log):
 
 
 async def test_closing_the_client_ends_a_subscription_that_begins(client, gateway, instance):
-    """A subscription that gets its position while the closed client waits for an ingest doesn't start reading."""
+    """A subscription that gets its position while the closed client waits for an ingest doesn't start
+    reading.
+    """
     gateway.script.append(hold)
     ingesting = asyncio.create_task(client.ingest(Event(1, "m")))
     await until(lambda: gateway.held)
@@ -507,7 +515,9 @@ async def test_many_subscriptions_share_a_connection(client, log, instance):
 
 
 async def test_an_instance_that_goes_away(client, log, instance):
-    """An instance that goes away says so and answers its open requests; the client moves on without many retries."""
+    """An instance that goes away says so and answers its open requests; the client moves on without many
+    retries.
+    """
     async with client.alerts.subscribe(since={}) as sub:
         await until(lambda: instance.waiting)
         instance.script.extend([lambda call: m.AlertsBatch([], call.since)] * 5)

@@ -1,4 +1,6 @@
-"""Subscriptions while everything around them fails: each alert at least once, in order, and once in each life."""
+"""Subscriptions while everything around them fails: each alert at least once, in order, and once in each
+life.
+"""
 
 import asyncio
 import json
@@ -66,7 +68,9 @@ async def fail(rng, log, instances, stop):
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_nothing_is_missed(seed, monkeypatch):
-    """No alert is missed while instances die, lag and answer badly, and the consumer dies and restarts from its offsets."""
+    """No alert is missed while instances die, lag and answer badly, and the consumer dies and restarts from
+    its offsets.
+    """
     monkeypatch.setattr(gateways, "BACKOFF_MIN", 0.001)
     monkeypatch.setattr(gateways, "BACKOFF_MAX", 0.01)
     rng = random.Random(seed)

@@ -110,7 +110,9 @@ def test_retry_is_blocking(client, gateway):
 
 
 def test_retry_is_blocking_after_other_calls(client, gateway):
-    """A call that stores events in its own way raises the same errors, whose retry() returns the receipt, too."""
+    """A call that stores events in its own way raises the same errors, whose retry() returns the receipt,
+    too.
+    """
     gateway.script.append(fake.silent_after)
     with pytest.raises(IngestError) as caught:
         client.grant(1, "exports", 5, timeout=0.02)
@@ -205,7 +207,9 @@ def test_wrong_arguments_are_reported_for_the_blocking_method(client):
 
 
 def test_events_are_read_on_the_thread_of_the_caller(client):
-    """An iterable of events may refer to objects that belong to the caller's thread, such as a database's cursor."""
+    """An iterable of events may refer to objects that belong to the caller's thread, such as a database's
+    cursor.
+    """
     threads = set()
 
     def events():
@@ -311,7 +315,9 @@ def test_a_forked_child_waits_for_a_gateway(client, gateway):
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_chunk_that_found_no_room_has_one_identity_in_parent_and_child(client, gateway, monkeypatch):
-    """If parent and child send the events of the same waiting chunk, the second is refused, and each event counts once."""
+    """If parent and child send the events of the same waiting chunk, the second is refused, and each event
+    counts once.
+    """
     first, second = Event(1, "m"), Event(2, "m")
     refuse_for_room(client, monkeypatch, [first, second])
 
@@ -337,7 +343,9 @@ def test_a_chunk_that_found_no_room_has_one_identity_in_parent_and_child(client,
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_parent_knows_nothing_of_what_its_child_sends(client, gateway):
-    """After a fork, events whose own try stored nothing are still unknown to the parent, because the child may send them."""
+    """After a fork, events whose own try stored nothing are still unknown to the parent, because the child
+    may send them.
+    """
     left = Event(1, "m")
     nothing_stored = fake.fail_partition(*range(4), code=ErrorCode.INTERNAL, retriable=False)
     gateway.script.append(nothing_stored)
@@ -358,7 +366,9 @@ def test_a_parent_knows_nothing_of_what_its_child_sends(client, gateway):
 @pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_parent_that_reaches_nobody_knows_nothing_either(client, gateway, monkeypatch):
-    """After a fork, a parent that reaches no gateway doesn't take its earlier knowledge of a chunk for certain."""
+    """After a fork, a parent that reaches no gateway doesn't take its earlier knowledge of a chunk for
+    certain.
+    """
     monkeypatch.setattr("tallymark.events.sender.FLIGHTS_MAX", 0)
     count = 80_000
     with pytest.raises(IngestError) as caught:
@@ -378,7 +388,9 @@ def test_a_parent_that_reaches_nobody_knows_nothing_either(client, gateway, monk
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_chunk_under_way_at_a_fork(client, gateway, monkeypatch):
-    """A child may resume a chunk in flight through another of its events, so a refusal doesn't settle it for the parent."""
+    """A child may resume a chunk in flight through another of its events, so a refusal doesn't settle it for
+    the parent.
+    """
     first, second = Event(1, "m"), Event(2, "m")
     refuse_for_room(client, monkeypatch, [first, second])
     gateway.script.append(fake.hold)
@@ -404,7 +416,9 @@ async def _call(action, *args):
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_late_resumption_after_a_fork_is_refused(client, gateway, monkeypatch):
-    """A chunk that a child resumes too late is refused, because the stores may have forgotten the parent's try."""
+    """A chunk that a child resumes too late is refused, because the stores may have forgotten the parent's
+    try.
+    """
     left = Event(1, "m")
     refuse_for_room(client, monkeypatch, left)
 
@@ -472,7 +486,9 @@ def test_a_call_that_is_interrupted_as_it_begins(client, gateway, monkeypatch):
 
 
 def test_a_repeat_that_is_interrupted_before_the_client_takes_it_up(client, gateway, monkeypatch):
-    """If a repeated call is interrupted at its start, the client still knows the events stored by the first call."""
+    """If a repeated call is interrupted at its start, the client still knows the events stored by the first
+    call.
+    """
     loop = client._thread.loop
     submit = loop.call_soon_threadsafe
     event = Event(1, "m")
@@ -550,7 +566,9 @@ def test_a_call_that_comes_while_the_loop_ends_is_refused():
 
 
 def test_a_signal_handler_may_close_the_client_while_a_call_begins(monkeypatch):
-    """If a signal handler closes the client at the start of a call, the call raises the error for a closed client."""
+    """If a signal handler closes the client at the start of a call, the call raises the error for a closed
+    client.
+    """
     thread = LoopThread()
 
     def interrupted(callback):

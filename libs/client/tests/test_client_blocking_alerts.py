@@ -114,7 +114,9 @@ def test_closed_from_another_thread(client, served):
 
 
 def test_closed_while_it_begins(client, served, monkeypatch):
-    """A subscription that is closed before its position is known ends its iteration and sends no more requests."""
+    """A subscription that is closed before its position is known ends its iteration and sends no more
+    requests.
+    """
     questions = []
     asked = threading.Event()
 

@@ -1,4 +1,6 @@
-"""The buffer of a subscription: nothing lost, nothing out of order, and a cursor that covers what is done with."""
+"""The buffer of a subscription: nothing lost, nothing out of order, and a cursor that covers what is done
+with.
+"""
 
 import random
 
@@ -42,7 +44,9 @@ def test_an_alert_is_covered_once_the_next_is_asked_for():
 
 
 def test_the_cursor_passes_what_does_not_match():
-    """The cursor passes alerts that don't match before, between and behind the matches, but never the alert being handled."""
+    """The cursor passes alerts that don't match before, between and behind the matches, but never the alert
+    being handled.
+    """
     log = AlertLog(2)
     log.add(9, 9, 1, 9)
     log.add(9, 9, partition=1)
@@ -79,7 +83,9 @@ def test_what_does_not_fit_is_read_again():
 
 
 def test_a_partition_that_is_cut_stays_behind_its_first_alert_let_go():
-    """The cursor of a partition stays before its first dropped alert; other cursors move to the end of the answer."""
+    """The cursor of a partition stays before its first dropped alert; other cursors move to the end of the
+    answer.
+    """
     log = AlertLog(3)
     log.add(1, 2)
     log.add(3, 9, 4, 5, partition=1)

@@ -455,7 +455,9 @@ async def test_exceptions_need_no_garbage_collector(client, gateway, monkeypatch
 
 @pytest.mark.parametrize("action", [fake.silent_after, fake.hold, FakeGateway.store])
 async def test_passed_again_right_after_cancelling(client, gateway, action):
-    """Whoever cancels a call needs not wait until that has ended: its events are known to be under way at once."""
+    """Whoever cancels a call needs not wait until that has ended: its events are known to be under way at
+    once.
+    """
     gateway.script.append(action)
     sent = events(1, 2)
     call = asyncio.create_task(client.ingest(sent))

@@ -20,7 +20,9 @@ def events_of_two_chunks():
 
 @pytest.mark.parametrize("again", ["retry", "same events", "same events, twice"])
 async def test_half_answered(again):
-    """If the first chunk is stored and the second gets no answer, a second call settles both, and each event counts once."""
+    """If the first chunk is stored and the second gets no answer, a second call settles both, and each event
+    counts once.
+    """
     async with FakeGateway() as gateway, AsyncClient([f"127.0.0.1:{gateway.port}"]) as client:
         events = events_of_two_chunks()
         gateway.script += [FakeGateway.store, silent]

@@ -126,7 +126,10 @@ async def test_bad_names_are_not_sent(client, gateway):
 
 
 async def test_a_failed_look_for_repeats_is_one_error(client, service):
-    """Accounts are looked at side by side. Callers know the errors that `repeats` names, and no groups of them."""
+    """Accounts are looked at side by side.
+
+    Callers know the errors that `repeats` names, and no groups of them.
+    """
     rows = [m.Row(m.Stats(1), account_id=account) for account in range(3)]
     service.answers |= {
         m.QueryAccounts: lambda call: m.QueryResult(

@@ -62,7 +62,9 @@ def numbers(*names):
 
 
 async def test_a_name_is_asked_for_once(client, gateway):
-    """One event, lists and columns share what the client has learned; text that is a number needs no question."""
+    """One event, lists and columns share what the client has learned; text that is a number needs no
+    question.
+    """
     await client.ingest(Event("acme", "m"))
     receipt = await client.ingest(
         [Event("acme", "m"), Event(7, "m"), Event("7", "m"), Event("zed", "m", value=3)]
@@ -92,7 +94,10 @@ async def test_events_of_an_account_keep_their_order_however_it_is_named(client,
 
 @pytest.mark.parametrize("retries", [True, False])
 async def test_a_home_without_a_leader_holds_up_its_own_events_only(client, gateway, retries):
-    """The other events are stored at once. The exception's retry stores the rest, and so does the same call again."""
+    """The other events are stored at once.
+
+    The exception's retry stores the rest, and so does the same call again.
+    """
     names = [f"n{i}" for i in range(12)]
     gateway.registry.away = {1}
     away = {name for name in names if home_of(name.encode(), 4) == 1}

@@ -425,7 +425,9 @@ REFUSAL = encode(WireError(int(ErrorCode.MALFORMED), False, "a frame is broken")
     ids=["an error", "no frames"],
 )
 async def test_the_end_of_a_connection_refuses_no_call(client, gateway, last_words, reason):
-    """A call whose connection ends is repeated, because it may have taken effect, and isn't reported as refused."""
+    """A call whose connection ends is repeated, because it may have taken effect, and isn't reported as
+    refused.
+    """
     replies = [None, WireError(int(ErrorCode.METRIC_EXISTS), False, "exists", {"identical": True})]
 
     def end(_):

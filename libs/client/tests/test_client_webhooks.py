@@ -35,7 +35,9 @@ INFO = m.WebhookInfo(
 
 
 async def test_create(client, instance):
-    """Creating a webhook sends sorted filters and a new secret if none is given, and returns the service's answer."""
+    """Creating a webhook sends sorted filters and a new secret if none is given, and returns the service's
+    answer.
+    """
     instance.answers[m.WebhookCreate] = lambda call: m.WebhooksResult(
         [m.WebhookInfo("w1", call.url, call.account_ids, call.metric_codes, "", 5_000, call.secret)]
     )
@@ -53,7 +55,9 @@ async def test_create(client, instance):
 
 
 async def test_a_repeated_call_is_the_same_call(client, instance):
-    """After a lost answer the client repeats the call with the same secret, by which the service recognises it."""
+    """After a lost answer the client repeats the call with the same secret, by which the service recognises
+    it.
+    """
     replies = [None, WireError(int(ErrorCode.CLOSED), True, "moving"), m.WebhooksResult([INFO])]
     instance.answers[m.WebhookCreate] = lambda call: replies.pop(0)
     await client.webhooks.create("https://example.com/a")

@@ -339,7 +339,9 @@ async def test_a_child_goes_on_with_a_call_of_its_parent(client, gateway):
 
 
 async def test_a_child_knows_nothing_of_what_its_parent_sends(client, gateway):
-    """After a fork the child can't know whether the parent has sent a chunk, even if its own try stored nothing."""
+    """After a fork the child can't know whether the parent has sent a chunk, even if its own try stored
+    nothing.
+    """
     await gateway.stop()
     await until(lambda: client._gateways.link is None)
     left = Event(1, "m")
@@ -360,7 +362,9 @@ async def test_a_child_knows_nothing_of_what_its_parent_sends(client, gateway):
 
 
 async def test_an_identity_that_another_process_has_used(client, gateway):
-    """If parent and child send the same chunk, the second is refused, though the first one's events are stored."""
+    """If parent and child send the same chunk, the second is refused, though the first one's events are
+    stored.
+    """
     gateway.script.append(
         fake.fail_partition(*range(4), code=fake.ErrorCode.SEQUENCE_REUSED, retriable=False)
     )
@@ -513,7 +517,9 @@ def test_table_is_bounded_in_bytes():
 
 
 async def test_many_calls_at_once_go_out_in_several_writes(client, gateway):
-    """Many simultaneous calls go out in several writes, so that the gateway can begin early, and all in the same tick."""
+    """Many simultaneous calls go out in several writes, so that the gateway can begin early, and all in the
+    same tick.
+    """
     await client.ingest(Event(1, "m"))
     link = client._sender.gateways.link
     written = []

@@ -1,4 +1,5 @@
-/* Texts from an archive's Parquet files, which anybody may have written: property sets as JSON, and values as text. */
+/* Texts from an archive's Parquet files, which anybody may have written: property sets as JSON, and values as
+ * text. */
 #include "events.h"
 
 enum { SEPARATOR = '\n', KINDS = 3 };
@@ -18,7 +19,8 @@ static uint64_t parse_sets(const uint8_t *data, int64_t size, const int32_t *end
     return join_bytes(0, sets, used);
 }
 
-static uint64_t tag_texts(const uint8_t *data, int64_t size, const int32_t *ends, int64_t count, int64_t first_kind) {
+static uint64_t tag_texts(
+    const uint8_t *data, int64_t size, const int32_t *ends, int64_t count, int64_t first_kind) {
     int8_t *kinds = room(count, 1);
     for (int64_t i = 0; i < count; i++) kinds[i] = (int8_t)((first_kind + i) % KINDS);
     int64_t out_size = size + 9 * count;
@@ -38,7 +40,8 @@ static uint64_t run(const uint8_t *data, int64_t size) {
         if (data[i] == SEPARATOR) ends[++text] = (int32_t)i;
     ends[count] = (int32_t)size;
     uint64_t digest = parse_sets(data, size, ends, count);
-    /* Separators stand at the beginning of each text but the first, where JSON has none: read each text by itself, too. */
+    /* Separators stand at the beginning of each text but the first, where JSON has none: read each text by
+     * itself, too. */
     for (int64_t k = 0; k < count; k++) {
         int64_t start = ends[k] + (k > 0), end = ends[k + 1];
         const int32_t own[] = {0, (int32_t)(end - start)};

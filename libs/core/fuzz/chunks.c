@@ -1,7 +1,8 @@
 /* Chunks from a client, as the gateway takes them: checked, split by partition, and joined into payloads. */
 #include "events.h"
 
-/* Split a request of two equal chunks, so that tables are joined. No event may be lost, changed or doubled. */
+/* Split a request of two equal chunks, so that tables are joined. No event may be lost, changed or doubled.
+ */
 static uint64_t split(
     const uint8_t *chunk, int64_t size, int64_t partitions, int64_t status, const tm_columns *columns) {
     int64_t bounds[] = {0, size, 2 * size};
@@ -14,7 +15,8 @@ static uint64_t split(
     uint16_t *part = room(announced, sizeof *part);
     int64_t out_size = size, used;
     uint8_t *out = room(out_size, 1);
-    while ((used = tm_split_chunks(data, 2 * size, bounds, 2, partitions, 7, facts, part, out, out_size)) < 0) {
+    while (
+        (used = tm_split_chunks(data, 2 * size, bounds, 2, partitions, 7, facts, part, out, out_size)) < 0) {
         must(used != NO_MEMORY && -used > out_size);
         out_size = -used;
         out = room(out_size, 1);

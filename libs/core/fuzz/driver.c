@@ -1,7 +1,8 @@
 /* Runs the fuzz targets without a fuzzing engine, where only a C compiler is there.
  *
- *     fuzz CORPUS                          run every input of the corpus; print a digest of the answers to each
- *     fuzz CORPUS TARGET RUNS SEED LAST    run mutations of a target's inputs, the same ones for the same seed
+ *     fuzz CORPUS                          run every input of the corpus; print a digest of the answers to
+ * each fuzz CORPUS TARGET RUNS SEED LAST    run mutations of a target's inputs, the same ones for the same
+ * seed
  *
  * LAST has the input of the present run: if the process ends early, that is the input to keep.
  */
@@ -95,7 +96,9 @@ static int64_t mutate(uint8_t *data, int64_t size, const input *other) {
         case 1: data[at] ^= (uint8_t)(1 << draw(8)); return size;
         case 2: data[at] = (uint8_t)draw(256); return size;
         case 3: put_number(data, size, (uint64_t)draw_number()); return size;
-        case 4: put_number(data, size, get_tail(data + at, min_i64(size - at, 4)) + (uint64_t)draw(9) - 4); return size;
+        case 4:
+            put_number(data, size, get_tail(data + at, min_i64(size - at, 4)) + (uint64_t)draw(9) - 4);
+            return size;
         case 5: /* a part of the input appears elsewhere too */
             memmove(data + draw(size - length + 1), data + at, (size_t)length);
             return size;

@@ -1,8 +1,8 @@
-/* Fuzz targets of the native core: each takes bytes as the product takes them from a network or a disk, and makes the calls
- * that the product makes with them.
+/* Fuzz targets of the native core: each takes bytes as the product takes them from a network or a disk, and
+ * makes the calls that the product makes with them.
  *
- * Sanitizers watch every access, so every array has exactly the room that the product gives it. `must` states what holds for
- * any input. A run ends with a digest of all answers, which is the same on every machine.
+ * Sanitizers watch every access, so every array has exactly the room that the product gives it. `must` states
+ * what holds for any input. A run ends with a digest of all answers, which is the same on every machine.
  */
 #ifndef TM_FUZZ_H
 #define TM_FUZZ_H
@@ -14,8 +14,8 @@
 typedef struct {
     const char *name; /* also that of the corpus's folder */
     uint64_t (*run)(const uint8_t *data, int64_t size);
-    void (*repair)(
-        uint8_t *data, int64_t size); /* mends fields that nearly every mutation breaks; NULL: there are none */
+    void (*repair)(uint8_t *data,
+        int64_t size); /* mends fields that nearly every mutation breaks; NULL: there are none */
 } fuzz_target;
 
 extern const fuzz_target CHUNKS, PAYLOADS, RECORDS, ARCHIVE_TEXTS, ID_FILES, UNIT_FILES, SNAPSHOTS;

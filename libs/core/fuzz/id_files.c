@@ -1,4 +1,5 @@
-/* Files of event ids, as the judge looks ids up in them. Blocks have passed their checksums; entries may be anything. */
+/* Files of event ids, as the judge looks ids up in them. Blocks have passed their checksums; entries may be
+ * anything. */
 #include "fuzz.h"
 
 enum { LINE_WORDS = 8, BITS_AN_ID = 16, STRANGERS = 4 };
@@ -46,14 +47,15 @@ static uint64_t look_up(const id_file *opened) {
     int64_t *blocks = room(many, 8), unverified;
     tm_locate_ids(file->fences, file->blocks, lo, chosen, many, blocks);
     for (int64_t done = 0; done < many;) {
-        done = tm_judge_ids_in_file(
-            file, blocks, lo, hi, fingerprints, wants, chosen, done, many, 0, verdicts, originals, &unverified);
+        done = tm_judge_ids_in_file(file, blocks, lo, hi, fingerprints, wants, chosen, done, many, 0,
+            verdicts, originals, &unverified);
         if (done == many) break;
         must(unverified >= 0 && unverified < file->blocks && !opened->verified[unverified]);
         opened->verified[unverified] = 1;
     }
     bool is_findable = is_sorted(file->entries, file->count);
-    for (int64_t i = 0; i < file->count && is_findable; i++) must(wants[i] == 0 || (int64_t)file->entries[i].mark < 0);
+    for (int64_t i = 0; i < file->count && is_findable; i++)
+        must(wants[i] == 0 || (int64_t)file->entries[i].mark < 0);
     return join_bytes(join_bytes(0, verdicts, n), originals, 8 * n);
 }
 

@@ -14,14 +14,18 @@ static uint64_t judge_ids(const uint8_t *data, const tm_columns *columns, const 
     uint64_t *lo = room(n, 8), *hi = room(n, 8), *fingerprints = room(n, 8);
     uint8_t *wants = room(n, 1);
     int64_t count = tm_event_keys(data, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints);
-    if (count == 0 || n > 1000) return (uint64_t)count; /* each shard has room for all ids: not for too many */
-    int64_t *capacities = room(SHARDS, 8), *limits = room(SHARDS, 8), *used = room(SHARDS, 8), *originals = room(n, 8);
+    if (count == 0 || n > 1000)
+        return (uint64_t)count; /* each shard has room for all ids: not for too many */
+    int64_t *capacities = room(SHARDS, 8), *limits = room(SHARDS, 8), *used = room(SHARDS, 8),
+            *originals = room(n, 8);
     for (int s = 0; s < SHARDS; s++) {
         capacities[s] = capacity;
         limits[s] = n;
     }
-    tm_shards table = {room(SHARDS * capacity * ID_WORDS, 8), capacity * ID_WORDS, capacities, limits, used, 5};
-    must(tm_judge_ids(&table, lo, hi, fingerprints, wants, 0, n, BASE_OFFSET, 0, 0, verdicts, originals) == n);
+    tm_shards table = {
+        room(SHARDS * capacity * ID_WORDS, 8), capacity * ID_WORDS, capacities, limits, used, 5};
+    must(
+        tm_judge_ids(&table, lo, hi, fingerprints, wants, 0, n, BASE_OFFSET, 0, 0, verdicts, originals) == n);
     int64_t firsts = 0, remembered = 0;
     for (int s = 0; s < SHARDS; s++) remembered += used[s];
     for (int64_t i = 0; i < n; i++) {
@@ -34,8 +38,8 @@ static uint64_t judge_ids(const uint8_t *data, const tm_columns *columns, const 
 }
 
 /* Fold the accepted events. No event may be lost or counted twice, wherever their cells lie. */
-static uint64_t fold(
-    const uint8_t *data, const tm_columns *columns, const int64_t *slots, const uint8_t *verdicts, int64_t accepted) {
+static uint64_t fold(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+    const uint8_t *verdicts, int64_t accepted) {
     int64_t n = columns->events, set_bytes = columns->at[COLUMN_ACCOUNT] - columns->property_bytes;
     totals_room rooms = {2 * n, n, 2 * n, 2 * n, n, set_bytes * columns->metrics};
     uint64_t digests[2];
@@ -61,13 +65,14 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     int64_t n = columns.events;
     tm_schemas schemas = fixed_schemas();
     int64_t *slots = room(columns.metrics, sizeof *slots);
-    for (int64_t k = 0; k < columns.metrics; k++) slots[k] = k % (METRICS + 1) == METRICS ? -1 : k % (METRICS + 1);
+    for (int64_t k = 0; k < columns.metrics; k++)
+        slots[k] = k % (METRICS + 1) == METRICS ? -1 : k % (METRICS + 1);
     uint8_t *verdicts = room(n, 1), *sealed = room(n, 1);
     uint64_t digest = digest_events(data, &columns);
     digest = join(digest, (uint64_t)tm_judge_events(data, &columns, slots, &schemas, APPEND_NS, verdicts));
     digest = join_bytes(digest, verdicts, n);
-    digest =
-        join(digest, (uint64_t)tm_sealed_events(data, &columns, slots, &schemas, NULL, APPEND_NS, verdicts, sealed));
+    digest = join(digest,
+        (uint64_t)tm_sealed_events(data, &columns, slots, &schemas, NULL, APPEND_NS, verdicts, sealed));
     int64_t range[2];
     tm_time_range(data, &columns, APPEND_NS, verdicts, range);
     digest = join_bytes(digest, range, sizeof range);

@@ -1,14 +1,20 @@
-/* Event batches of the log, as queries and the archiver read them: opened, scanned, listed, and written as columns and text.
+/* Event batches of the log, as queries and the archiver read them: opened, scanned, listed, and written as
+ * columns and text.
  *
- * A record's payload was validated before it was logged, and its checksum holds. The bytes before the payload may have
- * any value.
+ * A record's payload was validated before it was logged, and its checksum holds. The bytes before the payload
+ * may have any value.
  */
 #include "record_batches.h"
 
 #include "events.h"
 #include "scans.h"
 
-enum { BASE_OFFSET = 1000, CODES_A_METRIC = 3, JSON_GROWTH = 6, PROPERTY_GROWTH = 8 /* as in event_columns.py */ };
+enum {
+    BASE_OFFSET = 1000,
+    CODES_A_METRIC = 3,
+    JSON_GROWTH = 6,
+    PROPERTY_GROWTH = 8 /* as in event_columns.py */
+};
 
 static const int64_t APPEND_NS = 1700000000000000000;
 
@@ -93,9 +99,11 @@ static uint64_t archive(
 /* ---------------------------------------------------------------- queries */
 
 /* List the accepted events, in pages of a few. Return their number. */
-static int64_t list(const uint8_t *data, int64_t size, const tm_record *record, int64_t metrics, uint64_t *digest) {
+static int64_t list(
+    const uint8_t *data, int64_t size, const tm_record *record, int64_t metrics, uint64_t *digest) {
     enum { PAGE = 7 };
-    const tm_event_choice choice = {.all_accounts = 1, .all_metrics = 1, .start = INT64_MIN, .end = INT64_MAX};
+    const tm_event_choice choice = {
+        .all_accounts = 1, .all_metrics = 1, .start = INT64_MIN, .end = INT64_MAX};
     uint8_t *match = room(metrics, 1);
     tm_hit *hits = room(PAGE, sizeof *hits);
     tm_event_parts *events = room(PAGE, sizeof *events);
@@ -112,8 +120,10 @@ static int64_t list(const uint8_t *data, int64_t size, const tm_record *record, 
     return listed;
 }
 
-static int64_t count_refused(const uint8_t *data, int64_t size, const tm_record *record, const tm_columns *columns) {
-    const tm_event_choice choice = {.account = account_of(data, columns, 0), .start = INT64_MIN, .end = INT64_MAX};
+static int64_t count_refused(
+    const uint8_t *data, int64_t size, const tm_record *record, const tm_columns *columns) {
+    const tm_event_choice choice = {
+        .account = account_of(data, columns, 0), .start = INT64_MIN, .end = INT64_MAX};
     int64_t *counts = room(256, sizeof *counts), refused = 0;
     must(tm_count_refused(data, size, record, 1, &choice, NULL, 0, room(columns->metrics, 1), counts) == -1);
     for (int verdict = 0; verdict < 256; verdict++) refused += counts[verdict];

@@ -28,7 +28,8 @@ static void grow_groups(tm_scan *scan) {
     scan->groups = doubled(scan->groups, scan->group_room * WIDTH, sizeof *scan->groups);
     scan->group_room *= 2;
     scan->group_index = new_index(scan->group_room, &scan->group_index_size);
-    tm_index_scan_groups(scan->groups, scan->state->groups, WIDTH, WIDTH, scan->group_index, scan->group_index_size);
+    tm_index_scan_groups(
+        scan->groups, scan->state->groups, WIDTH, WIDTH, scan->group_index, scan->group_index_size);
 }
 
 static void grow_values(tm_scan *scan) {
@@ -37,7 +38,8 @@ static void grow_values(tm_scan *scan) {
     scan->pool = doubled(scan->pool, scan->pool_size, 1);
     scan->pool_size *= 2;
     scan->value_index = new_index(scan->value_room, &scan->value_index_size);
-    tm_index_scan_values(scan->pool, scan->values, scan->state->values, scan->value_index, scan->value_index_size);
+    tm_index_scan_values(
+        scan->pool, scan->values, scan->state->values, scan->value_index, scan->value_index_size);
 }
 
 static void grow_uniques(tm_scan *scan) {
@@ -56,10 +58,14 @@ static void make_room(tm_scan *scan, int64_t status) {
     }
 }
 
-int64_t scan_record(const uint8_t *data, int64_t size, const tm_record *record, int64_t metrics, int64_t aggregation,
-    uint64_t *digest) {
-    const tm_scan_request request = {
-        .all_accounts = 1, .aggregation = aggregation, .uid = 9, .passes = 1, .keep_accounts = 1, .ordered_from = 500};
+int64_t scan_record(const uint8_t *data, int64_t size, const tm_record *record, int64_t metrics,
+    int64_t aggregation, uint64_t *digest) {
+    const tm_scan_request request = {.all_accounts = 1,
+        .aggregation = aggregation,
+        .uid = 9,
+        .passes = 1,
+        .keep_accounts = 1,
+        .ordered_from = 500};
     const int64_t start = INT64_MIN, end = INT64_MAX, bucket = 0;
     const tm_scan_dimension dimensions[WIDTH] = {{0, REGION, 1, 0, 0}, {REGION, SIZE, 0, 0, 1}};
     static const uint8_t keys[] = {'r', 'e', 'g', 'i', 'o', 'n', 's', 'i', 'z', 'e'};

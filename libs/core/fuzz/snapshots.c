@@ -1,6 +1,8 @@
-/* The totals of a checkpoint or a snapshot, as they are restored: references are checked, and then followed without checks.
+/* The totals of a checkpoint or a snapshot, as they are restored: references are checked, and then followed
+ * without checks.
  *
- * An input has the numbers of cells, set entries and threshold rows, a number that isn't used, and then the arrays.
+ * An input has the numbers of cells, set entries and threshold rows, a number that isn't used, and then the
+ * arrays.
  */
 #include "columns.h"
 #include "totals.h"
@@ -51,11 +53,12 @@ static uint64_t query(const totals *state) {
             cell->start, cell->start + 1, NULL, 0, NULL, 0, false, groups, merged, 2);
         must(count <= 1);
         digest = join(digest, (uint64_t)count);
-        digest = join(digest, (uint64_t)tm_rank_period(fold, cell->metric, cell->start, AGGREGATION_SUM, found, cells));
+        digest = join(
+            digest, (uint64_t)tm_rank_period(fold, cell->metric, cell->start, AGGREGATION_SUM, found, cells));
     }
     for (int64_t metric = 0; metric < METRICS; metric++)
-        digest = join(digest, (uint64_t)tm_scan_days(fold, state->dimensions.combinations, metric, INT64_MIN, INT64_MAX,
-                                  NULL, 0, found, 0));
+        digest = join(digest, (uint64_t)tm_scan_days(fold, state->dimensions.combinations, metric, INT64_MIN,
+                                  INT64_MAX, NULL, 0, found, 0));
     return digest;
 }
 
@@ -67,7 +70,8 @@ static void fold_again(totals *state) {
     tm_columns columns = {.metrics = METRICS};
     columns.at[COLUMN_TIME] = 8 * cells;
     columns.at[COLUMN_METRIC] = 16 * cells;
-    columns.encoding[COLUMN_ACCOUNT] = columns.encoding[COLUMN_TIME] = columns.encoding[COLUMN_METRIC] = PLAIN;
+    columns.encoding[COLUMN_ACCOUNT] = columns.encoding[COLUMN_TIME] = columns.encoding[COLUMN_METRIC] =
+        PLAIN;
     for (int64_t row = 0; row < cells; row++) {
         const tm_cell *cell = &state->fold.cells[row];
         if (cell->key == FREE_CELL) continue;
@@ -82,16 +86,18 @@ static void fold_again(totals *state) {
 /* Move all that can leave memory to records of a file. */
 static uint64_t evict(const totals *state) {
     const tm_fold *fold = &state->fold;
-    int64_t cells = fold->counters->cells, members = fold->counters->members, records_max = 4 * cells + members;
+    int64_t cells = fold->counters->cells, members = fold->counters->members,
+            records_max = 4 * cells + members;
     int32_t *sizes = room(cells, sizeof *sizes);
     tm_count_set_entries(fold, 0, members, sizes, cells);
     tm_cell *records = room(records_max, sizeof *records);
     tm_unit *units = room(cells, sizeof *units);
-    int64_t *set_units = room(cells, sizeof *set_units), *entry_rows = room(2 * records_max, sizeof *entry_rows);
+    int64_t *set_units = room(cells, sizeof *set_units),
+            *entry_rows = room(2 * records_max, sizeof *entry_rows);
     const tm_cut all = {.log_time = INT64_MAX, .over = INT64_MAX, .open = INT64_MAX};
     int64_t counts[2] = {0, 0};
-    must(tm_collect_units(fold, &state->schemas, 0, cells, &all, records, records_max, units, cells, records_max, sizes,
-             cells, set_units, counts) == cells);
+    must(tm_collect_units(fold, &state->schemas, 0, cells, &all, records, records_max, units, cells,
+             records_max, sizes, cells, set_units, counts) == cells);
     tm_copy_set_entries(fold, 0, members, set_units, cells, units, records, entry_rows);
     int64_t evicted = tm_evict_units(fold, &state->schemas, units, 0, counts[1], records, entry_rows);
     return join(join_bytes(0, records, counts[0] * (int64_t)sizeof *records), (uint64_t)evicted);
@@ -100,14 +106,17 @@ static uint64_t evict(const totals *state) {
 static uint64_t run(const uint8_t *data, int64_t size) {
     if (size < HEAD_BYTES) return 0;
     figures saved = {get_i64(data), get_i64(data + 8), get_i64(data + 16)};
-    if (!is_number(saved.cells, size) || !is_number(saved.members, size) || !is_number(saved.rows, size)) return 0;
+    if (!is_number(saved.cells, size) || !is_number(saved.members, size) || !is_number(saved.rows, size))
+        return 0;
     int64_t arrays = saved.cells * (int64_t)sizeof(tm_cell) + saved.members * (int64_t)sizeof(tm_member) +
                      saved.rows * (int64_t)sizeof(tm_total);
     if (arrays != size - HEAD_BYTES) return 0;
     totals state = restore(data + HEAD_BYTES, saved);
     if (tm_check_references(&state.fold, METRICS, COMBINATIONS) < 0) return 1;
-    for (int64_t row = 0; row < saved.cells; make_room_in_indexes(&state)) row = tm_reindex_cells(&state.fold, row);
-    for (int64_t row = 0; row < saved.members; make_room_in_indexes(&state)) row = tm_reindex_members(&state.fold, row);
+    for (int64_t row = 0; row < saved.cells; make_room_in_indexes(&state))
+        row = tm_reindex_cells(&state.fold, row);
+    for (int64_t row = 0; row < saved.members; make_room_in_indexes(&state))
+        row = tm_reindex_members(&state.fold, row);
     uint64_t digest = query(&state);
     fold_again(&state);
     digest = join(digest, query(&state));

@@ -19,8 +19,10 @@ tm_schemas fixed_schemas(void) {
         {AGGREGATION_SUM, 0, 2, 2, 0, ROLE_USAGE, MONTHS_IGNORED, false, false, TABLE, DAYS},
         {AGGREGATION_MAX, 0, 1, 0, DAY_NS, ROLE_USAGE, MONTHS_IGNORED, false, false, DAYS, TABLE},
         {AGGREGATION_LATEST, 0, 0, 1, 0, ROLE_USAGE, MONTHS_IGNORED, false, false, LIFETIME, DAYS},
-        {AGGREGATION_COUNT_UNIQUE, UNIQUE_UINT64, 0, 1, 0, ROLE_USAGE, MONTHS_IGNORED, false, false, MONTHS, DAYS},
-        {AGGREGATION_COUNT_UNIQUE, UNIQUE_STRING, 0, 0, -1, ROLE_USAGE, MONTHS_IGNORED, false, false, DAYS, DAYS},
+        {AGGREGATION_COUNT_UNIQUE, UNIQUE_UINT64, 0, 1, 0, ROLE_USAGE, MONTHS_IGNORED, false, false, MONTHS,
+            DAYS},
+        {AGGREGATION_COUNT_UNIQUE, UNIQUE_STRING, 0, 0, -1, ROLE_USAGE, MONTHS_IGNORED, false, false, DAYS,
+            DAYS},
     };
     tm_metric *known = room(METRICS, sizeof *known);
     memcpy(known, metrics, sizeof metrics);

@@ -4,7 +4,9 @@
 
 #include "fuzz.h"
 
-enum { METRICS = 6 }; /* COUNT, SUM, MAX, LATEST, COUNT_UNIQUE of numbers and of texts: as in write_corpus.py */
+enum {
+    METRICS = 6
+}; /* COUNT, SUM, MAX, LATEST, COUNT_UNIQUE of numbers and of texts: as in write_corpus.py */
 
 typedef struct {
     tm_schemas schemas;

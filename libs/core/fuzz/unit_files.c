@@ -1,5 +1,5 @@
-/* Files of cells that have left memory, as the fold, scans and merges read them. The file's header, index and filter have
- * passed their checksums; a block may be damaged, or have a right checksum over wrong records. */
+/* Files of cells that have left memory, as the fold, scans and merges read them. The file's header, index and
+ * filter have passed their checksums; a block may be damaged, or have a right checksum over wrong records. */
 #include "units.h"
 
 #include "totals.h"
@@ -52,14 +52,14 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
     copied.members = room(MEMBERS_A_RECORD * from->file.records, sizeof *copied.members);
     copied.rows = room(THRESHOLD_POSITIONS_MAX * from->file.records, sizeof *copied.rows);
     copied.counters = room(1, sizeof *copied.counters);
-    int64_t end =
-        tm_copy_units(fold, &state->schemas, 0, 0, from->file.records, -1, INT64_MIN, INT64_MAX, COMBINATIONS, &copied);
+    int64_t end = tm_copy_units(
+        fold, &state->schemas, 0, 0, from->file.records, -1, INT64_MIN, INT64_MAX, COMBINATIONS, &copied);
     uint64_t digest = join((uint64_t)end, tm_digest_state(&copied, &state->dimensions, state->schemas.uids));
     for (int64_t record = 0; record < from->file.records; record++) {
         tm_unit_name unit = name_of(record_of(&from->file, record));
         int64_t first;
-        digest =
-            join(digest, (uint64_t)(find_filed_unit(fold, unit, &first) + tm_first_of_kind(&from->file, unit.kind)));
+        digest = join(digest,
+            (uint64_t)(find_filed_unit(fold, unit, &first) + tm_first_of_kind(&from->file, unit.kind)));
     }
     return digest;
 }

@@ -2,7 +2,8 @@
 
 usage: python libs/core/fuzz/write_corpus.py
 
-Inputs that a fuzzer found are in the same folders, with names that start with `found-`. This script doesn't touch them.
+Inputs that a fuzzer found are in the same folders, with names that start with `found-`. This script doesn't
+touch them.
 """
 
 from __future__ import annotations

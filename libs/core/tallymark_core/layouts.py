@@ -1,8 +1,9 @@
 """Column indices of the core's struct fields, for numpy arrays with one struct per row: `rows[:, ScanRow.COUNT]`.
 
-This module parses the struct definitions in the C header, so Python and C can't disagree about a field's position. Each class holds
-the offsets of one struct's fields, in 8-byte words, and the struct's size as `WORDS`. A nested struct has an offset for itself and
-one for each of its fields: `VALUE`, `VALUE_LO`. `make signatures` generates the type stubs of these classes.
+This module parses the struct definitions in the C header, so Python and C can't disagree about a field's
+position. Each class holds the offsets of one struct's fields, in 8-byte words, and the struct's size as
+`WORDS`. A nested struct has an offset for itself and one for each of its fields: `VALUE`, `VALUE_LO`.
+`make signatures` generates the type stubs of these classes.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """Locates and loads the native library, checks that it matches the sources, and exposes its functions.
 
-`core` has a function for each prototype in `native/tallymark_core.h`, without the `tm_` prefix. This module parses the
-prototypes, so Python and C can't disagree about arguments. The library keeps no reference to its arguments: the caller's
-arrays must only stay alive until the call returns.
+`core` has a function for each prototype in `native/tallymark_core.h`, without the `tm_` prefix. This module
+parses the prototypes, so Python and C can't disagree about arguments. The library keeps no reference to its
+arguments: the caller's arrays must only stay alive until the call returns.
 
-A pointer argument is a contiguous numpy array, `bytes`, a ctypes structure, or None for NULL. A numeric argument is an `int` or
-a `bool`; numpy scalars are rejected. Functions marked TM_DIRECT take an address instead of an array or a structure:
-`Found.address`, `Structure.address`.
+A pointer argument is a contiguous numpy array, `bytes`, a ctypes structure, or None for NULL. A numeric
+argument is an `int` or a `bool`; numpy scalars are rejected. Functions marked TM_DIRECT take an address
+instead of an array or a structure: `Found.address`, `Structure.address`.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ _NUMBERS: Final = {
 def _data_offset() -> int:
     """Return where a numpy array's object holds the address of its data; 0 if it is nowhere that we know.
 
-    numpy's own way to the address takes several microseconds. The field's place is part of numpy's binary interface, and is
-    checked here with an array.
+    numpy's own way to the address takes several microseconds. The field's place is part of numpy's binary
+    interface, and is checked here with an array.
     """
     sample = np.zeros(3, dtype=np.int64)
     offset = object.__basicsize__
@@ -187,7 +187,8 @@ class Core(Signatures):
             without_lock, with_lock = ctypes.CDLL(str(path)), ctypes.PyDLL(str(path))
         except OSError as error:
             raise CoreMissingError(
-                f"servers need the native core, which this installation lacks ({error}): install Tallymark on Linux "
+                f"servers need the native core, which this installation lacks ({error}): install Tallymark "
+                "on Linux "
                 "or macOS, without TALLYMARK_CORE=0"
             ) from None
         without_lock.tm_header_digest.restype = ctypes.c_uint64

@@ -1,4 +1,7 @@
-"""Runtime placeholder for `signatures.pyi`, which gives mypy the types of the core's functions. `make signatures` generates that stub."""
+"""Runtime placeholder for `signatures.pyi`, which gives mypy the types of the core's functions.
+
+`make signatures` generates that stub.
+"""
 
 
 class Signatures:

@@ -1,4 +1,6 @@
-"""Runs the native core's fuzz targets under gcc's sanitizers: the core must handle any bytes from the network or a disk."""
+"""Runs the native core's fuzz targets under gcc's sanitizers: the core must handle any bytes from the network
+or a disk.
+"""
 
 import runpy
 import subprocess

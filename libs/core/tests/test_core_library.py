@@ -63,7 +63,9 @@ def test_signatures_are_those_of_the_header():
 
 
 def test_a_struct_is_a_row_of_numbers():
-    """A field's place follows from the sizes of those before it: halves of words, pairs, arrays, structs and unions."""
+    """A field's place follows from the sizes of those before it: halves of words, pairs, arrays, structs and
+    unions.
+    """
     assert (layouts.Cell.KEY, layouts.Cell.METRIC, layouts.Cell.COUNT, layouts.Cell.WORDS) == (2, 2, 3, 12)
     assert (layouts.Alert.METRIC, layouts.Alert.PERIOD_END, layouts.Alert.VALUE_HI) == (1, 3, 5)
     assert (layouts.Counters.FREE_ROWS, layouts.Counters.SPILLED) == (6, 30)

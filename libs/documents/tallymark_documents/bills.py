@@ -66,7 +66,10 @@ class FeatureLine(FeatureShare, frozen=True, kw_only=True):
 
 
 class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
-    """A change of an earlier bill's line. For a feature, `before`, `after` and `difference` are those of its overage."""
+    """A change of an earlier bill's line.
+
+    For a feature, `before`, `after` and `difference` are those of its overage.
+    """
 
     feature: str | None
     included: Annotated[str, Meta(description="The change in the usage that the feature's grants covered.")]
@@ -98,7 +101,10 @@ class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
 def bill_document(
     bill: tallymark.Bill, unit_name: Callable[[str], str | None], *, is_for_customer: bool = False
 ) -> BillDocument:
-    """Return a bill for JSON; `unit_name` returns that of a feature. A customer doesn't get the names of corrections."""
+    """Return a bill for JSON; `unit_name` returns that of a feature.
+
+    A customer doesn't get the names of corrections.
+    """
     return BillDocument(
         account=bill.account,
         month=bill.month,

@@ -1,7 +1,7 @@
 """Converts CloudEvents 1.0 into usage events, without I/O.
 
-A metric's `source` names the CloudEvents type that counts, and the paths of the value and the dimensions in the event's data. One
-CloudEvent may count for several metrics. Its `subject` is the account.
+A metric's `source` names the CloudEvents type that counts, and the paths of the value and the dimensions in
+the event's data. One CloudEvent may count for several metrics. Its `subject` is the account.
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ def from_headers(headers: Mapping[str, str], body: bytes) -> CloudEvent | None:
 def _attribute(name: str, text: str) -> str:
     """Return an attribute as a header has it: perhaps quoted, and with its characters beyond ASCII as `%C3%A9`.
 
-    Section 3.1.3.2 of the HTTP binding has these rules. Bytes that are no UTF-8 are refused: replaced by one and the same character,
-    they would make one account of two.
+    Section 3.1.3.2 of the HTTP binding has these rules. Bytes that are no UTF-8 are refused: replaced by one
+    and the same character, they would make one account of two.
     """
     quoted = _QUOTED.fullmatch(text)
     if quoted is not None:
@@ -87,7 +87,8 @@ def _attribute(name: str, text: str) -> str:
         return unquote_to_bytes(text.encode("utf-8", "surrogateescape")).decode()
     except UnicodeDecodeError:
         raise InvalidRequestError(
-            f"the header ce-{name} has bytes that are not UTF-8: write characters beyond ASCII as percent-encoded UTF-8, such as "
+            f"the header ce-{name} has bytes that are not UTF-8: write characters beyond ASCII as "
+            "percent-encoded UTF-8, such as "
             "%C3%A9"
         ) from None
 
@@ -104,7 +105,8 @@ def usage_of(event: CloudEvent, schema: MetricSchema) -> NewEvent:
     """Return what an event counts for a metric that names its type.
 
     Raises:
-        InvalidRequestError: the event has no value where the metric looks for it, or no data that can be looked into.
+        InvalidRequestError: the event has no value where the metric looks for it, or no data that can be
+            looked into.
     """
     source = schema.source
     assert source is not None, "the metric names the event's type"
@@ -152,11 +154,13 @@ def _object_in(event: CloudEvent, code: str) -> dict[str, Any] | None:
             data = _decoder.decode(text)
         except (ValueError, RecursionError):  # the decoder's errors are ValueErrors as well
             raise InvalidRequestError(
-                f"its binary data is not JSON, which {code} needs to read values from: send a JSON object as `data`"
+                f"its binary data is not JSON, which {code} needs to read values from: send a JSON object as "
+                "`data`"
             ) from None
     if data is not None and not isinstance(data, dict):
         raise InvalidRequestError(
-            f"its data is not a JSON object, which {code} needs to read values from: send `data` as an object, not as text"
+            f"its data is not a JSON object, which {code} needs to read values from: send `data` as an "
+            "object, not as text"
         )
     return data
 

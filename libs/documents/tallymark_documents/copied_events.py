@@ -1,6 +1,7 @@
 """Identifies which listed events are copies made for a derived metric.
 
-A derived metric stores a copy of each event that it counts. A caller that sent such a copy again would count the event twice.
+A derived metric stores a copy of each event that it counts. A caller that sent such a copy again would count
+the event twice.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ async def copies_among(
 ) -> dict[tuple[int, int], str]:
     """Return by place the copies among a page of an account's events, each with the metric whose event it copies.
 
-    A copy has no id, and an equal event of the metric's source was stored with it. Where that one can't be read, the missing id decides.
+    A copy has no id, and an equal event of the metric's source was stored with it. Where that one can't be
+    read, the missing id decides.
     """
     found = {}
     for schema in schemas:

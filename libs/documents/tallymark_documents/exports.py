@@ -64,7 +64,10 @@ class Written(NamedTuple):
 async def write_lines(
     client: AsyncClient, codes: Sequence[str], sources: Sequence[Callable[[], Lines]], writer: Writer
 ) -> Written:
-    """Write the rows of some metrics, or of the features with these grants. Nothing is written unless all are there."""
+    """Write the rows of some metrics, or of the features with these grants.
+
+    Nothing is written unless all are there.
+    """
     for _ in range(_ATTEMPTS_MAX - 1):
         try:
             return await _write(client, codes, sources, writer)
@@ -152,7 +155,10 @@ class Rows:
         self.hard_lines = 0
 
     async def of_metrics(self, schemas: Sequence[MetricSchema], *, are_all: bool = False) -> Lines:
-        """Yield the lines of some metrics, and their adjustments on closed bills. `are_all` has those of deleted metrics as well."""
+        """Yield the lines of some metrics, and their adjustments on closed bills.
+
+        `are_all` has those of deleted metrics as well.
+        """
         if isinstance(self._period, Period):  # all time, which no bill has
             for schema in schemas:
                 keys = self._keys(schema)
@@ -179,7 +185,10 @@ class Rows:
                 yield list(self._feature_rows(page))
 
     def _read_together(self, codes: list[str]) -> list[list[str]]:
-        """Return the codes for each pass over the accounts. Only a month by its name means the same bills for all of them."""
+        """Return the codes for each pass over the accounts.
+
+        Only a month by its name means the same bills for all of them.
+        """
         return [codes] if self._is_month() and codes else [[code] for code in codes]
 
     def _is_month(self) -> bool:
@@ -346,8 +355,8 @@ def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]
 class _Lines:
     """Ends the rows of a CSV writer with a line feed alone.
 
-    The writer itself gets no other line end than its own: it would write cells with a carriage return without quotes, and readers
-    would take that for the end of the row.
+    The writer itself gets no other line end than its own: it would write cells with a carriage return without
+    quotes, and readers would take that for the end of the row.
     """
 
     def __init__(self, file: IO[str]) -> None:
@@ -359,7 +368,10 @@ class _Lines:
 
 
 def _safe(end: int, row: list[str]) -> list[str]:
-    """Return a row of a CSV file, whose numbers are before the place `end`. A spreadsheet would run a text that begins like a formula: it gets an apostrophe."""
+    """Return a row of a CSV file, whose numbers are before the place `end`.
+
+    A spreadsheet would run a text that begins like a formula: it gets an apostrophe.
+    """
     if not any(map(_is_formula, row)):
         return row
     return [

@@ -15,7 +15,10 @@ from tallymark_documents.plans import AllowanceDocument, allowance_document, all
 
 
 class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A metric that draws on a feature. Each event of a COUNT, or each unit of a SUM, uses `rate` of the feature."""
+    """A metric that draws on a feature.
+
+    Each event of a COUNT, or each unit of a SUM, uses `rate` of the feature.
+    """
 
     metric: str
     rate: int = 1

@@ -1,7 +1,7 @@
 """Counts the values in a JSON body before it is decoded, without I/O.
 
-Two or three bytes of JSON can decode to an object that costs a hundred bytes of memory and a microsecond of work. Each route
-therefore limits the number of values in its body, as well as the number of bytes.
+Two or three bytes of JSON can decode to an object that costs a hundred bytes of memory and a microsecond of
+work. Each route therefore limits the number of values in its body, as well as the number of bytes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Reads the lines of an outbox's kept files (`tallymark.tracking.kept_files`). JavaScript and Go keep the values of their HTTP requests."""
+"""Reads the lines of an outbox's kept files (`tallymark.tracking.kept_files`).
+
+JavaScript and Go keep the values of their HTTP requests.
+"""
 
 from __future__ import annotations
 

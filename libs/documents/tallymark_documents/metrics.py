@@ -30,7 +30,10 @@ _PERIOD_NAMES: Final = {kind: name for name, kind in _PERIODS.items()}
 
 
 def schema_of(metric: Metric) -> MetricSchema:
-    """Return a metric's document as a schema. Raises InvalidRequestError for thresholds that are no numbers."""
+    """Return a metric's document as a schema.
+
+    Raises InvalidRequestError for thresholds that are no numbers.
+    """
     places = None if metric.aggregation == "count" else metric.decimals
     return MetricSchema(
         code=metric.code,

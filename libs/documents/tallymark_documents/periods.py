@@ -75,7 +75,8 @@ def period_of(params: RangeParams, latest: dt.date | None = None) -> PeriodLike:
     named = named_period("current" if name is None else name)
     if named is None:
         raise InvalidRequestError(
-            f"period {name!r:.40} must be one of {', '.join((*PERIOD_NAMES, 'all'))}, or a month such as 2026-11"
+            f"period {name!r:.40} must be one of {', '.join((*PERIOD_NAMES, 'all'))}, or a month such as "
+            "2026-11"
         )
     return named
 

@@ -38,7 +38,8 @@ class PlanRows:
     Args:
         client: of the cluster.
         period: of the bills.
-        features: whose usage the rows have, with a row without a plan for what no plan line has. Without any, rows have seats.
+        features: whose usage the rows have, with a row without a plan for what no plan line has. Without any,
+            rows have seats.
         has_ids: whether the last column is for the ids of adjustments.
 
     Attributes:
@@ -105,7 +106,10 @@ class PlanRows:
         return []
 
     def _seat_rows(self, payer: list[str], plans: Sequence[PlanLine], bill: Period, name: str) -> list[Line]:
-        """Return the rows of plan lines. `bill` is the period of which they are parts, and by which a price is prorated."""
+        """Return the rows of plan lines.
+
+        `bill` is the period of which they are parts, and by which a price is prorated.
+        """
         bounds = rfc3339(bill.start_ns), rfc3339(bill.end_ns)
         return [
             (
@@ -126,7 +130,10 @@ class PlanRows:
         decimals: int,
         name: str,
     ) -> Iterator[Line]:
-        """Yield the plan lines' parts of a feature's figures, and then the remainder. `names` ends with the feature's code."""
+        """Yield the plan lines' parts of a feature's figures, and then the remainder.
+
+        `names` ends with the feature's code.
+        """
 
         def row(period: Period, figures: Sequence[int], plan: list[str]) -> Line:
             amounts = [amount_text(one, decimals) for one in (figures[0] + figures[1], *figures)]

@@ -27,7 +27,10 @@ class PlanFeature(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A time in which the account was on a plan. In an adjustment, `quantity` and `features` are differences."""
+    """A time in which the account was on a plan.
+
+    In an adjustment, `quantity` and `features` are differences.
+    """
 
     plan: str
     version: int

@@ -181,7 +181,10 @@ def allowance_document(allowance: Allowance, decimals: int | None) -> PlanAllowa
 
 
 def allowances_of(documents: Mapping[str, PlanAllowanceDocument], decimals: Decimals) -> dict[str, Allowance]:
-    """Return allowances by feature. Raises InvalidRequestError, and NotFoundError for a feature that `decimals` lacks."""
+    """Return allowances by feature.
+
+    Raises InvalidRequestError, and NotFoundError for a feature that `decimals` lacks.
+    """
     found = {}
     for code, document in documents.items():
         if code not in decimals:

@@ -304,7 +304,10 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Alerts(msgspec.Struct, frozen=True):
-    """A page of alerts. `cursor` fetches the next page, and `more` is true if further alerts already exist."""
+    """A page of alerts.
+
+    `cursor` fetches the next page, and `more` is true if further alerts already exist.
+    """
 
     alerts: list[AlertOut]
     cursor: str

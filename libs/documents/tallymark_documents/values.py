@@ -1,11 +1,12 @@
 """Converts values between units, as in JSON, and stored integers, as in the log, without I/O.
 
-Numbers are parsed as decimal text, never as floats. A number with more decimals than the metric allows is rounded half to even,
-because programs print floats such as `1.7500000000000002e-05`. A metric without `decimals` rounds only such float noise, and
-rejects a real fraction. A value given as a string is taken to be deliberate, and must fit exactly.
+Numbers are parsed as decimal text, never as floats. A number with more decimals than the metric allows is
+rounded half to even, because programs print floats such as `1.7500000000000002e-05`. A metric without
+`decimals` rounds only such float noise, and rejects a real fraction. A value given as a string is taken to be
+deliberate, and must fit exactly.
 
-JavaScript rounds integers above 2^53. Totals are therefore returned as strings, and an account number or a distinct value above
-2^53 is accepted only as a string.
+JavaScript rounds integers above 2^53. Totals are therefore returned as strings, and an account number or a
+distinct value above 2^53 is accepted only as a string.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ def decimal_decoder(kind: Any) -> msgspec.json.Decoder[Any]:
 
 
 def _digits(number: str) -> Decimal | str:
-    """Return a JSON number with every digit. A number whose exponent no Decimal has stays text, which is no metric's value."""
+    """Return a JSON number with every digit.
+
+    A number whose exponent no Decimal has stays text, which is no metric's value.
+    """
     try:
         return Decimal(number)
     except InvalidOperation:
@@ -75,7 +79,8 @@ def number_of(given: int | Decimal | str, decimals: int | None) -> int:
     if isinstance(given, Decimal):
         if decimals is None and not _is_whole_but_for_noise(given):
             raise InvalidRequestError(
-                f"its value {given!s:.60} has decimals, and the metric has whole numbers: use a metric with `decimals`"
+                f"its value {given!s:.60} has decimals, and the metric has whole numbers: use a metric with "
+                "`decimals`"
             )
         given = _rounded(given, places)
     return scale(given, places)
@@ -109,7 +114,8 @@ def _distinct(given: int | Decimal | str, kind: UniqueType) -> int | str:
     if isinstance(given, int):
         if abs(given) > EXACT_MAX:
             raise InvalidRequestError(
-                f"its value {given!s:.60} is above 2^53, where JSON's numbers may be rounded: write it as text"
+                f"its value {given!s:.60} is above 2^53, where JSON's numbers may be rounded: write it as "
+                "text"
             )
         return given
     if not given.removeprefix("-").isdecimal() or not given.isascii() or len(given) > 21:
@@ -179,5 +185,8 @@ def shown_group(value: Any) -> Any:
 
 
 def is_own_time(time: object) -> bool:
-    """Return whether a client has read a time from its own clock, which the offset -00:00 says. A test clock replaces such a time."""
+    """Return whether a client has read a time from its own clock, which the offset -00:00 says.
+
+    A test clock replaces such a time.
+    """
     return isinstance(time, str) and time.endswith("-00:00")

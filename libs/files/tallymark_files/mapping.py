@@ -81,9 +81,11 @@ class Manner(msgspec.Struct, frozen=True, kw_only=True):
     is_scaled: bool = False  # whether a metric without decimals takes values with six
     at_ns: int | None = None  # the time of all events, in place of a column
     is_clock: bool = False  # whether that time is a reading of the zone's clocks
-    sums: str = ""  # what rows are that may be sums of others, or those of a customer: `sums.LEAVE_OUT` or `sums.COUNT`
+    # what rows are that may be sums of others, or those of a customer: `sums.LEAVE_OUT` or `sums.COUNT`
+    sums: str = ""
     source: str = ""  # makes the ids of these events differ from those of equal ones from elsewhere
-    cloud_source: str = ""  # the `source` under which programs have sent these events as CloudEvents, too; "lago": Lago's client
+    # the `source` under which programs have sent these events as CloudEvents, too; "lago": Lago's client
+    cloud_source: str = ""
 
 
 def find_column(names: list[str], wanted: str, option: str) -> str:

@@ -1,4 +1,6 @@
-"""Files that are loaded again with a column more or less, or with new rows: each event counts once, wherever the file is cut into parts."""
+"""Files that are loaded again with a column more or less, or with new rows: each event counts once, wherever
+the file is cut into parts.
+"""
 
 import random
 from types import SimpleNamespace

@@ -45,7 +45,9 @@ def units(value, places):
 
 
 def events_of(data, existing=(), **options):
-    """Return a file's events as (metric, account, units, day, properties), with its refused and left out rows."""
+    """Return a file's events as (metric, account, units, day, properties), with its refused and left out
+    rows.
+    """
     table, plan, reader = plan_of(data, existing, **options)
     events, refused, left_out = [], {}, Counter()
     for rows in table.rows(plan.mapping.columns()):
@@ -196,9 +198,11 @@ def test_an_invoice_counts_what_was_used():
 def test_entries_of_a_list_are_rows():
     """With what their object says of all of them, if the usage is theirs."""
     text = (
-        '{"org": "a", "at": "2026-12-01", "id": "x", "measurements": [{"kind": "logs", "value": 5}, {"kind": "spans", "value": 7}]}\n'
+        '{"org": "a", "at": "2026-12-01", "id": "x", "measurements": [{"kind": "logs", "value": 5}, {"kind": '
+        '"spans", "value": 7}]}\n'
         '{"org": "b", "at": "2026-12-01", "id": "y", "measurements": []}\n'
-        '{"org": "b", "at": "2026-12-02", "id": "z", "measurements": [{"kind": "logs", "value": 1}, {"kind": "logs", "value": "x"}]}\n'
+        '{"org": "b", "at": "2026-12-02", "id": "z", "measurements": [{"kind": "logs", "value": 1}, {"kind": '
+        '"logs", "value": "x"}]}\n'
     )
     events, refused, left_out = events_of(text)
     assert [(event[1], event[2], event[3], event[4]) for event in events] == [
@@ -210,8 +214,8 @@ def test_entries_of_a_list_are_rows():
     inner = "".join(json.dumps({"data": json.loads(line)}) + "\n" for line in text.splitlines())
     assert [event[1:4] for event in events_of(inner)[0]] == [event[1:4] for event in events]
     alone = (
-        '{"org": "a", "at": "2026-12-01", "calls": 3, "tags": [{"name": "x", "weight": 5}, {"name": "y", "weight": 7}]}\n'
-        * 2
+        '{"org": "a", "at": "2026-12-01", "calls": 3, "tags": [{"name": "x", "weight": 5}, {"name": "y", '
+        '"weight": 7}]}\n' * 2
     )
     assert [event[2] for event in events_of(alone, value="calls")[0]] == [3, 3]
     with pytest.raises(InvalidRequestError, match="id belongs to all entries of measurements together"):

@@ -1,4 +1,6 @@
-"""Files that don't have one account in each row of a CSV table: each gives the right totals, or a question whose answer does."""
+"""Files that don't have one account in each row of a CSV table: each gives the right totals, or a question
+whose answer does.
+"""
 
 import json
 from collections import Counter
@@ -59,10 +61,22 @@ def lines_of(*objects):
 @pytest.mark.parametrize(
     "text",
     [
-        "customer  calls  at\n--------  -----  ----------------\nBig Co    1200   2026-11-24 20:00\nkiwi      7      2026-11-24 21:00\n",
-        "CUSTOMER   NOTE     CALLS   DAY\nBig Co     a, b   1,200.0   2026-11-24\nkiwi                    7   2026-11-24\n",
-        "customer calls day\n-------- ----- ----------\nBig Co    1200 2026-11-24\nkiwi         7 2026-11-24\n\n(2 rows)\n",
-        "Usage of November\n\ncustomer  calls  day\nBig Co    1200   2026-11-24\nkiwi      7      2026-11-24\n",
+        (
+            "customer  calls  at\n--------  -----  ----------------\nBig Co    1200   2026-11-24 20:00\nkiwi     "
+            " 7      2026-11-24 21:00\n"
+        ),
+        (
+            "CUSTOMER   NOTE     CALLS   DAY\nBig Co     a, b   1,200.0   2026-11-24\nkiwi                    7  "
+            " 2026-11-24\n"
+        ),
+        (
+            "customer calls day\n-------- ----- ----------\nBig Co    1200 2026-11-24\nkiwi         7 "
+            "2026-11-24\n\n(2 rows)\n"
+        ),
+        (
+            "Usage of November\n\ncustomer  calls  day\nBig Co    1200   2026-11-24\nkiwi      7      "
+            "2026-11-24\n"
+        ),
     ],
     ids=["sqlite", "right-aligned with an empty cell", "one space and a ruler", "title"],
 )

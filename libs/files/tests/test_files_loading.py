@@ -26,7 +26,10 @@ SUM = MetricSchema(code="m", agg_type=AggType.SUM)
 
 
 class FakeClient:
-    """A client that stores events by id. A scripted call fails before it stores the events, or loses its answer."""
+    """A client that stores events by id.
+
+    A scripted call fails before it stores the events, or loses its answer.
+    """
 
     def __init__(self, failures=()):
         self.stored = {}

@@ -1,4 +1,6 @@
-"""What a file's columns and rows are: the same whatever the order of its members, and asked for where several things may be meant."""
+"""What a file's columns and rows are: the same whatever the order of its members, and asked for where several
+things may be meant.
+"""
 
 import json
 
@@ -173,7 +175,10 @@ def test_sums_may_come_first_or_be_those_of_days():
 
 
 def test_a_company_may_be_called_total():
-    """The values of such a file are no sums. A file whose kind can't be told is refused, unless an option names the kind."""
+    """The values of such a file are no sums.
+
+    A file whose kind can't be told is refused, unless an option names the kind.
+    """
     energies = MONTHS + "Total Energies,2026-11,7\nTotal,2026-11,157\nTotal,2026-10,1\n"
     events, refused, left_out = events_of(energies)
     assert ([event[2] for event in events], refused, left_out) == ([1, 100, 50, 7], {}, {SUMS: 2})
@@ -209,7 +214,10 @@ www.example.com:443 2001:db8::1 - globex [01/Dec/2026:00:19:00 +0100] "GET / HTT
 
 
 def test_logs_of_nginx_and_apache_have_requests():
-    """In the common and the combined format, with or without the host's name. Nobody pays for requests without a user."""
+    """In the common and the combined format, with or without the host's name.
+
+    Nobody pays for requests without a user.
+    """
     events, refused, left_out = events_of(LOG)
     assert [event[1:4] for event in events] == [("acme", 500, "2026-11-30"), ("globex", 501, "2026-11-30")]
     assert (events[0][4], refused) == ({"method": "GET", "path": "/v1/items"}, {})

@@ -81,11 +81,15 @@ DRAWN = [["acme", "2026-12-01", "5"], ["globex", "2026-12-02", None]]
 @pytest.mark.parametrize(
     "text",
     [
-        " customer |     at     | calls \n----------+------------+-------\n acme     | 2026-12-01 |     5 \n globex   | 2026-12-02 |       \n(2 rows)\n\n",
-        "+----------+------------+-------+\n| customer | at         | calls |\n+----------+------------+-------+\n| acme     | 2026-12-01 |     5 |\n| globex   | 2026-12-02 |  NULL |\n+----------+------------+-------+\n2 rows in set (0.00 sec)\n",
+        (" customer |     at     | calls \n----------+------------+-------\n acme     | 2026-12-01 |     5 \n "
+        "globex   | 2026-12-02 |       \n(2 rows)\n\n"),
+        ("+----------+------------+-------+\n| customer | at         | calls "
+        "|\n+----------+------------+-------+\n| acme     | 2026-12-01 |     5 |\n| globex   | 2026-12-02 |  "
+        "NULL |\n+----------+------------+-------+\n2 rows in set (0.00 sec)\n"),
         "| customer | at | calls |\n|---|:---|---:|\n| acme | 2026-12-01 | 5 |\n| globex | 2026-12-02 | |\n",
         "#Version: 1.0\n#Fields: customer at calls\nacme\t2026-12-01\t5\nglobex\t2026-12-02\t-\n",
-        "#Software: IIS\n#Fields: customer at calls\nacme 2026-12-01 5\n#Fields: customer at calls\nglobex 2026-12-02 -\n",
+        ("#Software: IIS\n#Fields: customer at calls\nacme 2026-12-01 5\n#Fields: customer at calls\nglobex "
+        "2026-12-02 -\n"),
     ],
     ids=["psql", "mysql", "markdown", "tabs", "spaces"],
 )  # fmt: skip
@@ -325,7 +329,8 @@ def test_only_one_list_of_a_document_may_have_usage():
 def test_cells_of_a_drawn_table_have_no_spaces():
     """So that NULL is a missing account."""
     table = table_of(
-        "+------+------+\n| who  | n    |\n+------+------+\n| NULL |    1 |\n| a    | NULL |\n+------+------+\n"
+        "+------+------+\n| who  | n    |\n+------+------+\n| NULL |    1 |\n| a    | NULL "
+        "|\n+------+------+\n"
     )
     (rows,) = table.rows(["who", "n"])
     assert rows.columns["who"].to_pylist()[0] is None

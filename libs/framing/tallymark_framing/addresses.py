@@ -46,8 +46,8 @@ async def open_link(
 ) -> Link:
     """Connect to an address, shake hands, and return the link, which is open.
 
-    With `may_be_local` a server of this very loop is reached without a socket, where the process allows it. `identity` is
-    what this side shows of itself; None: what the nodes of this loop show.
+    With `may_be_local` a server of this very loop is reached without a socket, where the process allows it.
+    `identity` is what this side shows of itself; None: what the nodes of this loop show.
 
     Raises:
         UnavailableError: nobody listens there, or the handshake took longer than `timeout_s`.

@@ -1,8 +1,8 @@
 """The base classes for both ends of a connection: an asyncio shell around a sans-I/O protocol.
 
-`Endpoint` owns the transport, and coalesces the writes of one turn (see `write_turns`) into a single write. `FramedProtocol` is
-the endpoint for frames: it feeds received bytes into the sans-I/O `Connection`. The two subclasses interpret the frames:
-`link.Link` and `tallymark_runtime.server.connection.ServerConnection`.
+`Endpoint` owns the transport, and coalesces the writes of one turn (see `write_turns`) into a single write.
+`FramedProtocol` is the endpoint for frames: it feeds received bytes into the sans-I/O `Connection`. The two
+subclasses interpret the frames: `link.Link` and `tallymark_runtime.server.connection.ServerConnection`.
 
 Roles in the same process exchange frames without encoding them to bytes (see `local_connections`).
 """
@@ -39,7 +39,9 @@ class Answering(Protocol):
 
 
 class AppendRequest(Protocol):
-    """An append that a gateway asks a leader for. The leader calls one of the methods, once, at once or later.
+    """An append that a gateway asks a leader for.
+
+    The leader calls one of the methods, once, at once or later.
 
     Attributes:
         kind: the type that the append has as a frame.

@@ -1,7 +1,7 @@
 """The credential (a key, a customer token or the cluster secret) and TLS settings for outgoing connections.
 
-Each SDK client has its own identity. The roles of a server process share one identity per event loop, set by `introduce`,
-because they open connections to other nodes in many places.
+Each SDK client has its own identity. The roles of a server process share one identity per event loop, set by
+`introduce`, because they open connections to other nodes in many places.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ class Identity(NamedTuple):
     context: ssl.SSLContext | None = None  # None: the connection isn't encrypted
     # Of a node: tells whether two nodes have the same secret, or certificates of one authority.
     mark: str = ""
-    # Of a node: the authority, its certificate and its key, of which the context was made. None: there is none.
+    # Of a node: the authority, its certificate and its key, of which the context was made. None: there is
+    # none.
     files: tuple[str, str, str] | None = None
     # Returns the credential of a node as it is now; None: it stays as it is.
     renewed: Callable[[], str] | None = None

@@ -1,10 +1,11 @@
 """`Link`, the client end of a framed connection: it sends requests and receives responses.
 
-A `Link` matches responses to requests, times requests out, counts what is in flight, and disconnects from a silent peer. A
-stopped process, or a host behind a broken network, never closes the connection itself.
+A `Link` matches responses to requests, times requests out, counts what is in flight, and disconnects from a
+silent peer. A stopped process, or a host behind a broken network, never closes the connection itself.
 
-A link never resends a request, because only its caller knows whether a retry is safe. A link also never stops reading. A server
-that is short of capacity stops reading from its clients, and if both sides stopped, they would deadlock.
+A link never resends a request, because only its caller knows whether a retry is safe. A link also never stops
+reading. A server that is short of capacity stops reading from its clients, and if both sides stopped, they
+would deadlock.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ from tallymark_protocol.wire.frames import FIRST_PAIRED_TYPE, HEADER_BYTES, REQU
 _ERROR: Final = int(FrameType.ERROR)
 _OPEN, _DRAINING = State.OPEN, State.DRAINING
 _SWEEP_STEP_S: Final = 0.005  # the least time between two sweeps of a link
-# Links that write early hand over so much without waiting for the loop's next round. The server then works on the first
-# requests while the client makes the next. Measured on two cores against one write in each round: 18 % more calls
-# with 64 callers, 45 % more with 256. A request is two parts.
+# Links that write early hand over so much without waiting for the loop's next round. The server then works on
+# the first requests while the client makes the next. Measured on two cores against one write in each round:
+# 18 % more calls with 64 callers, 45 % more with 256. A request is two parts.
 _EARLY_PARTS: Final = 16
 _EARLY_BYTES: Final = 64 * 1024
 
@@ -52,7 +53,10 @@ class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Waiter(Protocol):
-    """Waits for the answer to a request. The link calls exactly one of these methods, once; none may raise."""
+    """Waits for the answer to a request.
+
+    The link calls exactly one of these methods, once; none may raise.
+    """
 
     def answered(self, frame: Frame) -> None:
         """Take the answer: a frame of the type that answers the request."""
@@ -89,14 +93,17 @@ class LinkOwner:
     """The opener of a link, which hears of the link's end. These methods do nothing."""
 
     def link_left(self, link: Link) -> None:
-        """Send nothing more over this link: it ends, or the peer drains it. May be called twice for one link."""
+        """Send nothing more over this link: it ends, or the peer drains it.
+
+        May be called twice for one link.
+        """
 
     def link_closed(self, link: Link) -> None:
         """Forget this link: its connection is closed."""
 
 
-# A request in flight: its waiter, the type of the frame that answers it, its size, when it times out, when it was sent
-# (both on the loop's clock). A plain tuple: one is made for every request.
+# A request in flight: its waiter, the type of the frame that answers it, its size, when it times out, when it
+# was sent (both on the loop's clock). A plain tuple: one is made for every request.
 _Pending = tuple[Waiter, int, int, float, float]
 
 
@@ -122,8 +129,8 @@ class Link(FramedProtocol):
         owner: LinkOwner,
         options: LinkOptions,
     ) -> None:
-        # A link ignores calls to pause writing. But uvloop writes at once above this limit, and below it only at the end
-        # of the loop's round.
+        # A link ignores calls to pause writing. But uvloop writes at once above this limit, and below it only
+        # at the end of the loop's round.
         high_bytes = 0 if options.writes_early else 1024 * 1024
         super().__init__(Connection(Role.CLIENT), loop, write_buffer_high_bytes=high_bytes)
         self.address = address
@@ -162,7 +169,8 @@ class Link(FramedProtocol):
     def on_received(self, frames: list[Frame]) -> None:
         """Match answers to their requests."""
         if self.is_open and self.connection.state is not _OPEN:
-            # The frames end with a GOAWAY or a refusal. A waiter that is answered before it may send again at once.
+            # The frames end with a GOAWAY or a refusal. A waiter that is answered before it may send again at
+            # once.
             self.is_open = False
             self._owner.link_left(self)
         self._pinged = None
@@ -242,8 +250,9 @@ class Link(FramedProtocol):
     ) -> None:
         """Send a request over an open link; `waiter` is told later what became of it.
 
-        The peer learns how long its answer is waited for, at least a millisecond. With `is_late_welcome` the waiter is
-        told of a later answer, too. Parts are not copied: don't change them before the answer has come.
+        The peer learns how long its answer is waited for, at least a millisecond. With `is_late_welcome` the
+        waiter is told of a later answer, too. Parts are not copied: don't change them before the answer has
+        come.
 
         Raises:
             LocalProtocolError: the body is larger than a frame may be (TOO_LARGE). Nothing was sent.
@@ -300,8 +309,8 @@ class Link(FramedProtocol):
     def _write_early(self, size: int, *parts: BodyPiece) -> None:
         """Write a request, of `size` bytes in all, without waiting for the loop's next round, where that pays.
 
-        A lone caller's request waits for no other. Where several callers send at once, the first request would go alone
-        each time, so a request goes alone only while requests have been coming one by one.
+        A lone caller's request waits for no other. Where several callers send at once, the first request
+        would go alone each time, so a request goes alone only while requests have been coming one by one.
         """
         if not self.pending and not self._parts and self._flushed_parts <= 2:
             self._parts = list(parts)
@@ -326,7 +335,8 @@ class Link(FramedProtocol):
         options = self._options
         late = now - self._sweep_at if self._sweeper is not None else 0.0
         if self._pinged is not None and late > options.silence_max_s / 4:
-            # This loop stood still and read nothing, so that time says nothing of the peer. The rounds of a busy loop do count.
+            # This loop stood still and read nothing, so that time says nothing of the peer. The rounds of a
+            # busy loop do count.
             self._pinged += late
         self._sweeper = None
         if self._pinged is not None and self._is_gone(now):
@@ -351,7 +361,8 @@ class Link(FramedProtocol):
             self._pinged = now
             if self.connection.state in (State.OPEN, State.DRAINING):
                 self.write(self.connection.send(FrameType.PING))
-            # With the PING: once it has left, the silence counts anew. This loop may have stood still until then.
+            # With the PING: once it has left, the silence counts anew. This loop may have stood still until
+            # then.
             self._unwritten = self.unwritten_bytes
         if due:
             self._tell_answers()
@@ -365,7 +376,8 @@ class Link(FramedProtocol):
     def _is_gone(self, now: float) -> bool:
         """Whether a peer that was sent a PING is to be given up.
 
-        A peer that takes bytes is alive, and so is a peer that sends some: its PONG may come behind a large answer.
+        A peer that takes bytes is alive, and so is a peer that sends some: its PONG may come behind a large
+        answer.
         """
         assert self._pinged is not None
         self._pinged = max(self._pinged, self.last_received)
@@ -380,7 +392,8 @@ class Link(FramedProtocol):
     def fail(self, fault: TallymarkError) -> None:
         """Take no more requests, and tell the owner and then every waiter. The first call alone counts.
 
-        Close the transport after it. The owner comes first, so that a waiter that sends again finds another link.
+        Close the transport after it. The owner comes first, so that a waiter that sends again finds another
+        link.
         """
         if self.fault is not None:
             return
@@ -419,7 +432,8 @@ class Link(FramedProtocol):
     def _unanswered(self, fault: TallymarkError) -> UnavailableError:
         """Make the error for a request that was under way when the connection ended: it may have taken effect.
 
-        The fault that ended the connection was no answer to that request, so the error's code must not look like one.
+        The fault that ended the connection was no answer to that request, so the error's code must not look
+        like one.
         """
         if isinstance(fault, UnavailableError):
             return fault

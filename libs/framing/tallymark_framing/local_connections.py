@@ -1,10 +1,10 @@
 """In-process connections between roles, without sockets.
 
-A process that runs several roles on one event loop lets its clients reach its own servers directly (`reachable_locally`). Both
-ends use the same protocol classes as over a socket. Requests and responses are passed as frames, at the end of the turn in which
-they are sent. The handshake and other control frames are passed as bytes, which the receiver reads in the next loop iteration.
-Neither end is therefore called from inside the other end, and a writer that outpaces its reader gets the same backpressure as
-over a socket.
+A process that runs several roles on one event loop lets its clients reach its own servers directly
+(`reachable_locally`). Both ends use the same protocol classes as over a socket. Requests and responses are
+passed as frames, at the end of the turn in which they are sent. The handshake and other control frames are
+passed as bytes, which the receiver reads in the next loop iteration. Neither end is therefore called from
+inside the other end, and a writer that outpaces its reader gets the same backpressure as over a socket.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tells whether a server's event loop has a lone caller, for whom it may wait for the disk (ADR 14).
 
-A lone caller waits for each answer, and has one connection to each of at most two ports: the SDK sends events and reads to
-different roles. Any sign of other callers makes the loop **shared** for `SHARED_S`.
+A lone caller waits for each answer, and has one connection to each of at most two ports: the SDK sends events
+and reads to different roles. Any sign of other callers makes the loop **shared** for `SHARED_S`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ class Reader(Protocol):
 
 
 class LoneCaller:
-    """The connections that were read last. Times are on the loop's clock. Attributes are public to spare each request a call.
+    """The connections that were read last.
+
+    Times are on the loop's clock. Attributes are public to spare each request a call.
 
     Attributes:
-        reader: the connection that was read last, while it is open. Call `switch_to` before reading from another one.
+        reader: the connection that was read last, while it is open. Call `switch_to` before reading from
+            another one.
         read_s: when it was read; the connection sets it.
         shared_until_s: the caller is alone if `read_s` is at least this.
         paired_until_s: the caller has used two connections if `read_s` is below this.
@@ -59,7 +62,10 @@ class LoneCaller:
             self._earlier = None
 
     def look_for_input(self) -> None:
-        """Find out whether two connections are two callers. Call it while one of them waits for its answer."""
+        """Find out whether two connections are two callers.
+
+        Call it while one of them waits for its answer.
+        """
         if any(one is not None and one.has_input() for one in (self._earlier, self.reader)):
             self.note_other_caller()
 

@@ -1,12 +1,13 @@
 """Busy polling: keeps a server's event loop awake briefly while requests arrive in quick succession.
 
-A sleeping CPU takes tens of microseconds to wake up, which in a virtual machine is longer than reading a running total. After a
-turn, the loop therefore polls for the next request without sleeping, for a short **window**. It polls only if the previous
-request also arrived within the window. A server with occasional requests sleeps immediately, like an idle server.
+A sleeping CPU takes tens of microseconds to wake up, which in a virtual machine is longer than reading a
+running total. After a turn, the loop therefore polls for the next request without sleeping, for a short
+**window**. It polls only if the previous request also arrived within the window. A server with occasional
+requests sleeps immediately, like an idle server.
 
-Between two polls the loop yields the CPU to other threads. A thread that keeps the CPU delays the next request, which would have
-woken a sleeping loop immediately. After such a delay, polling **rests** for a while. The measurements are in
-docs/internals/adr/0026-a-busy-server-stays-awake.md.
+Between two polls the loop yields the CPU to other threads. A thread that keeps the CPU delays the next
+request, which would have woken a sleeping loop immediately. After such a delay, polling **rests** for a
+while. The measurements are in docs/internals/adr/0026-a-busy-server-stays-awake.md.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ REST_FACTOR: Final = 50  # a rest is so many times as long as the processor was 
 
 
 class Polling:
-    """Keeps a loop from sleeping; see the module's docstring. A `write_turns.Turn` tells it of the loop's work.
+    """Keeps a loop from sleeping; see the module's docstring.
+
+    A `write_turns.Turn` tells it of the loop's work.
 
     Args:
         loop: the server's.

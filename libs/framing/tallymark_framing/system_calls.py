@@ -1,7 +1,8 @@
 """The calls that differ between operating systems and that the SDK needs as well as the servers.
 
-Each name is Linux's call where this Python has it, and otherwise a portable call with the same guarantee. The choice is made once, at
-import, so a caller pays nothing for it. `tallymark_runtime.system.system_calls` has the calls of the servers alone.
+Each name is Linux's call where this Python has it, and otherwise a portable call with the same guarantee. The
+choice is made once, at import, so a caller pays nothing for it. `tallymark_runtime.system.system_calls` has
+the calls of the servers alone.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ else:
 IS_LINUX: Final[bool] = sys.platform == "linux"
 IS_MACOS: Final[bool] = sys.platform == "darwin"
 
-# Linux's CLOCK_MONOTONIC stands still while the machine sleeps. On macOS that clock goes on, but `time.monotonic` doesn't.
+# Linux's CLOCK_MONOTONIC stands still while the machine sleeps. On macOS that clock goes on, but
+# `time.monotonic` doesn't.
 _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 boot_ns: Final[Callable[[], int]] = (
     time.monotonic_ns if _BOOT_CLOCK is None else partial(time.clock_gettime_ns, _BOOT_CLOCK)
@@ -43,7 +45,10 @@ _is_disposable = False
 
 
 def skip_syncs() -> None:
-    """Make `sync_file` do nothing, in a process whose data is deleted when it ends. On macOS each sync takes milliseconds."""
+    """Make `sync_file` do nothing, in a process whose data is deleted when it ends.
+
+    On macOS each sync takes milliseconds.
+    """
     global _is_disposable  # noqa: PLW0603
     _is_disposable = True
 
@@ -56,7 +61,8 @@ def sync_file(descriptor: int) -> None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as error:
-            # A network share has only `fsync`. Any other error stands: a second sync could succeed though the bytes are lost.
+            # A network share has only `fsync`. Any other error stands: a second sync could succeed though the
+            # bytes are lost.
             if error.errno not in _UNSUPPORTED:
                 raise
         else:

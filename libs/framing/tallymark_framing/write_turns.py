@@ -1,8 +1,8 @@
 """Coalesces writes by **turn**: all the work that one read causes on an event loop.
 
-A turn begins when bytes arrive, and ends when all the work that they caused is done. Frames written during a turn, to any
-connection of the loop, are sent at the end of the turn, without another loop iteration. Frames written outside a turn are sent
-in the next loop iteration.
+A turn begins when bytes arrive, and ends when all the work that they caused is done. Frames written during a
+turn, to any connection of the loop, are sent at the end of the turn, without another loop iteration. Frames
+written outside a turn are sent in the next loop iteration.
 """
 
 from __future__ import annotations

@@ -183,7 +183,9 @@ async def test_a_peer_in_the_middle_of_a_large_answer_is_not_silent() -> None:
 
 
 async def test_a_link_outlives_a_standstill_of_its_own_loop() -> None:
-    """The peer's answer to a PING may lie in the socket while the loop does something else for longer than the limit."""
+    """The peer's answer to a PING may lie in the socket while the loop does something else for longer than
+    the limit.
+    """
     link, _ = await linked(pings_always=True, ping_after_s=0.0, silence_max_s=5.0)
     link._sweep()
     assert link._pinged is not None, "the PING is under way"

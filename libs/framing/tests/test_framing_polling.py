@@ -1,4 +1,6 @@
-"""Polling: a loop stays awake only between requests that follow each other, and only while its processor is free."""
+"""Polling: a loop stays awake only between requests that follow each other, and only while its processor is
+free.
+"""
 
 from tallymark_framing.polling import REST_FACTOR, Polling
 

@@ -8,18 +8,20 @@
      ├─ LimitReachedError          the account's remaining balance of a feature is too low
      ├─ InvalidRequestError        the request can never succeed as it is
      │   └─ NotAllowedError        the caller's key doesn't permit the request
-     ├─ UnavailableError           no node could serve the request: no leader, damaged replicas, timeout, closed
+     ├─ UnavailableError           no node could serve the request: no leader, damaged replicas, timeout,
+                                   closed
      ├─ OutcomeUnknownError        the request may or may not have taken effect
      └─ ProtocolError
          ├─ LocalProtocolError     this side was about to violate the protocol (a local bug)
          └─ RemoteProtocolError    the peer's bytes violate the protocol
 
-An error is transmitted as a `WireError`: an `ErrorCode`, whether the request may be retried, a message, and a few details.
-`to_wire` converts any exception to a `WireError`, and `error_from_wire` converts it back. Codes are never renumbered. A code
-that the receiver doesn't know becomes a `ServerError` that keeps the number.
+An error is transmitted as a `WireError`: an `ErrorCode`, whether the request may be retried, a message, and a
+few details. `to_wire` converts any exception to a `WireError`, and `error_from_wire` converts it back. Codes
+are never renumbered. A code that the receiver doesn't know becomes a `ServerError` that keeps the number.
 
-A request can succeed while individual events in it fail. The outcome of an event is a `Reason`: the leader's verdict, which is
-stored in the log with the event, so these numbers are part of the disk format. `sentence` formats a verdict as English text.
+A request can succeed while individual events in it fail. The outcome of an event is a `Reason`: the leader's
+verdict, which is stored in the log with the event, so these numbers are part of the disk format. `sentence`
+formats a verdict as English text.
 """
 
 from __future__ import annotations
@@ -160,7 +162,10 @@ class NotFoundError(TallymarkError):
 
 
 class LimitReachedError(TallymarkError):
-    """The account's remaining balance of a feature is too low for the request, or a cap refuses it. `left` is the balance."""
+    """The account's remaining balance of a feature is too low for the request, or a cap refuses it.
+
+    `left` is the balance.
+    """
 
     default_code = ErrorCode.LIMIT_REACHED
 
@@ -190,7 +195,10 @@ class LimitReachedError(TallymarkError):
 
 
 class InvalidRequestError(TallymarkError):
-    """The request violates a rule or a limit, which the message names. Retrying the same request can't succeed."""
+    """The request violates a rule or a limit, which the message names.
+
+    Retrying the same request can't succeed.
+    """
 
     default_code = ErrorCode.INVALID_ARGUMENT
 
@@ -202,14 +210,20 @@ class NotAllowedError(InvalidRequestError):
 
 
 class UnavailableError(TallymarkError):
-    """No node could serve the request. The request had no effect, or is deduplicated if it is retried with the same identity."""
+    """No node could serve the request.
+
+    The request had no effect, or is deduplicated if it is retried with the same identity.
+    """
 
     default_code = ErrorCode.PARTITION_UNAVAILABLE
     default_retriable = True
 
 
 class OutcomeUnknownError(TallymarkError):
-    """The request may or may not have taken effect, and a retry can't be recognized as the same request. Assume neither outcome."""
+    """The request may or may not have taken effect, and a retry can't be recognized as the same request.
+
+    Assume neither outcome.
+    """
 
     default_code = ErrorCode.OUTCOME_UNKNOWN
 
@@ -281,14 +295,15 @@ def erased_account(error: TallymarkError) -> int | None:
 def to_wire(error: BaseException) -> WireError:
     """Return the `WireError` for any exception.
 
-    An exception from outside this tree becomes INTERNAL and keeps only its type's name, because its text may hold
-    things that a client must not see.
+    An exception from outside this tree becomes INTERNAL and keeps only its type's name, because its text may
+    hold things that a client must not see.
     """
     if not isinstance(error, TallymarkError):
         return WireError(
             code=int(ErrorCode.INTERNAL), retriable=False, message=f"internal error ({type(error).__name__})"
         )
-    # Escape lone surrogates, which UTF-8 can't encode: an error about a bad string must not fail for quoting it.
+    # Escape lone surrogates, which UTF-8 can't encode: an error about a bad string must not fail for quoting
+    # it.
     encoded = error.message.encode("utf-8", "backslashreplace")[: limits.ERROR_MESSAGE_BYTES_MAX]
     return WireError(
         code=int(error.code),
@@ -342,7 +357,8 @@ class Reason(enum.IntEnum):
         return self is Reason.CONFLICT or self >= Reason.UNKNOWN_METRIC
 
 
-# The same event can be stored later, once an operator has acted or time has passed. Outboxes keep such events.
+# The same event can be stored later, once an operator has acted or time has passed. Outboxes keep such
+# events.
 CURABLE_REASONS: Final = frozenset(
     {Reason.UNKNOWN_METRIC, Reason.TIME_IN_FUTURE, Reason.TOO_MANY_ACCOUNTS, Reason.MEMORY_FULL}
 )
@@ -351,8 +367,8 @@ CURABLE_REASONS: Final = frozenset(
 def verdict_for_clients(verdict: int) -> int:
     """Return a leader's verdict as it travels to a client.
 
-    Released SDKs fail on a number that they don't know. MEMORY_FULL therefore travels as TOO_MANY_ACCOUNTS, which only names get
-    otherwise, and no event in a log. `verdict_of_server` reverses this.
+    Released SDKs fail on a number that they don't know. MEMORY_FULL therefore travels as TOO_MANY_ACCOUNTS,
+    which only names get otherwise, and no event in a log. `verdict_of_server` reverses this.
     """
     return int(Reason.TOO_MANY_ACCOUNTS) if verdict == Reason.MEMORY_FULL else verdict
 
@@ -373,7 +389,8 @@ _SENTENCES: dict[int, str] = {
     Reason.TIME_BEFORE_EPOCH: "its timestamp is before 1970-01-01T00:00:00Z",
     Reason.PERIOD_SEALED: (
         "the billing period of its timestamp is sealed: it ended longer ago than the metric's grace_seconds; "
-        "or it lies before the earliest change that retain_months or retain_daily_months allow, which `tallymark status` shows"
+        "or it lies before the earliest change that retain_months or retain_daily_months allow, which "
+        "`tallymark status` shows"
     ),
     Reason.VALUE_OUT_OF_RANGE: "its value is outside the range of the metric's values",
     Reason.VALUE_NOT_TEXT: "the metric counts unique strings, so the value must be a string",
@@ -393,8 +410,10 @@ _SENTENCES: dict[int, str] = {
     Reason.VALUE_TEXT_TOO_LARGE: f"its value is a string of more than {limits.VALUE_TEXT_BYTES_MAX - 1} bytes",
     Reason.TOO_MANY_ACCOUNTS: "its account is new, and the cluster has reached its limit of account names",
     Reason.INVALID_GRANT: (
-        "the grant is invalid: it has no id, a negative amount or unknown terms, ends before it starts, or starts amid usage whose raw "
-        "events are past retain_raw_days; or a join has moved its credits: change the grant `join/…` that has them now"
+        "the grant is invalid: it has no id, a negative amount or unknown terms, ends before it starts, or "
+        "starts amid usage whose raw "
+        "events are past retain_raw_days; or a join has moved its credits: change the grant `join/…` that "
+        "has them now"
     ),
     Reason.GRANTED_BEFORE: "the account has this very grant already",
     Reason.GRANT_CONFLICT: "the account has a grant with this id on other terms",
@@ -405,7 +424,8 @@ _SENTENCES: dict[int, str] = {
     Reason.LEDGER_METRIC: "its metric holds a feature's overage or alerts, and only the server writes to it",
     Reason.ACCOUNT_ERASED: "its account was erased, and accepts no events",
     Reason.MEMORY_FULL: (
-        "the store's memory is nearly full, so it accepts no new account, dimension value or unique value: raise memory_bytes "
+        "the store's memory is nearly full, so it accepts no new account, dimension value or unique value: "
+        "raise memory_bytes "
         "(see `tallymark status`), and try again"
     ),
 }

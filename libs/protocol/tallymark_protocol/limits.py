@@ -1,6 +1,7 @@
 """Constants for all size, count and time limits of the system.
 
-docs/reference/limits.md lists them in a table, with the error for exceeding each limit. A test keeps the table in sync.
+docs/reference/limits.md lists them in a table, with the error for exceeding each limit. A test keeps the
+table in sync.
 """
 
 METRIC_CODE_PATTERN = r"[a-zA-Z0-9_.:-]{1,64}"

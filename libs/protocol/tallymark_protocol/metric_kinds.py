@@ -1,4 +1,7 @@
-"""The kinds of internal metrics, which Tallymark keeps for its own records. The prefix of a metric's code gives its kind. Pure."""
+"""The kinds of internal metrics, which Tallymark keeps for its own records.
+
+The prefix of a metric's code gives its kind. Pure.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,8 @@ import enum
 from typing import Final
 
 INTERNAL_PREFIX: Final = "tallymark."
-# No stored metric: the code and the uid under which the adjustments of plans and seats are listed and settled.
+# No stored metric: the code and the uid under which the adjustments of plans and seats are listed and
+# settled.
 PLANS_CODE: Final = "tallymark.plans"
 PLANS_UID: Final = 0
 
@@ -18,9 +22,11 @@ class MetricKind(enum.Enum):
     GRANTS = "tallymark.grants."  # a feature's grants
     OVERAGE = "tallymark.overage."  # a feature's overage
     ALERTS = "tallymark.alerts."  # a feature's alerts
-    PART = "tallymark.part."  # the events of a load, or voided events, which another metric's totals add or subtract
+    # the events of a load, or voided events, which another metric's totals add or subtract
+    PART = "tallymark.part."
     SENT = "tallymark.sent."  # what a sender has reported
-    ADJUSTMENTS = "tallymark.adjustments."  # no stored metric: the name under which a sender reports a metric's adjustments
+    # no stored metric: the name under which a sender reports a metric's adjustments
+    ADJUSTMENTS = "tallymark.adjustments."
     RESERVED = INTERNAL_PREFIX  # any other code with the reserved prefix
 
     def code(self, name: str) -> str:

@@ -1,7 +1,7 @@
 """The public value types: events, metric schemas, features, and their enums.
 
-The SDK exports these types, and messages carry them. They hold data but no rules: `definitions.metrics` validates a
-`MetricSchema`, `chunks.events` encodes `Event`s, and `periods` does the calendar arithmetic.
+The SDK exports these types, and messages carry them. They hold data but no rules: `definitions.metrics`
+validates a `MetricSchema`, `chunks.events` encodes `Event`s, and `periods` does the calendar arithmetic.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ class DeliveryMode(enum.IntEnum):
 
 
 TimeUnit = Literal["second", "minute", "hour", "day", "calendar_day", "calendar_month"]
-"""The time unit of TIME_SUM totals. A "day" is 24 hours. A calendar day or month, in the metric's time zone, always counts as 1."""
+"""The time unit of TIME_SUM totals.
+
+A "day" is 24 hours. A calendar day or month, in the metric's time zone, always counts as 1.
+"""
 TIME_UNITS: Final[tuple[TimeUnit, ...]] = get_args(TimeUnit)
 
 
@@ -84,8 +87,8 @@ OTLP_PREFIX = "otlp:"  # of the type of a source that counts OpenTelemetry's poi
 class EventSource(msgspec.Struct, frozen=True, kw_only=True):
     """A metric's rule for counting additional events: CloudEvents, OpenTelemetry data points, or the events of another metric.
 
-    Set `type` for CloudEvents and OpenTelemetry, or `metric` for a derived metric, which counts the other metric's events unchanged.
-    A path is `$` followed by keys into the event's data, such as `$.usage.tokens`.
+    Set `type` for CloudEvents and OpenTelemetry, or `metric` for a derived metric, which counts the other
+    metric's events unchanged. A path is `$` followed by keys into the event's data, such as `$.usage.tokens`.
     """
 
     type: str = ""  # the CloudEvents type, or `otlp:` followed by an OpenTelemetry metric name
@@ -108,22 +111,26 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
     billing_cycle_day: int = 1  # CALENDAR only: the day of the month on which a period starts, 1 to 28
     time_zone: str = "UTC"  # the IANA time zone of the metric's days, months and years
     unique_type: UniqueType = UniqueType.UINT64  # COUNT_UNIQUE only: the type of the values
-    # How long after its end a period accepts late events, before it is sealed. With None, periods are never sealed.
+    # How long after its end a period accepts late events, before it is sealed. With None, periods are never
+    # sealed.
     grace_seconds: int | None = None
     description: str = ""  # free-form text
     # The minimum number of days to keep raw events; None keeps them forever. Totals stay.
     retain_raw_days: int | None = None
-    # The decimal places of stored values, 0 to 12: with 6, the value 45_500_000 is 45.5 units. None means whole numbers, or
-    # values that only the caller scales. Not allowed for COUNT_UNIQUE. If None, it can be set once in a later update.
+    # The decimal places of stored values, 0 to 12: with 6, the value 45_500_000 is 45.5 units. None means
+    # whole numbers, or values that only the caller scales. Not allowed for COUNT_UNIQUE. If None, it can be
+    # set once in a later update.
     decimals: int | None = None
-    # If `decimals` is None: the decimal places by which callers scale values themselves. Totals are still shown as stored.
-    # 0 means that values are whole units, as loaded from files. None means unspecified.
+    # If `decimals` is None: the decimal places by which callers scale values themselves. Totals are still
+    # shown as stored. 0 means that values are whole units, as loaded from files. None means unspecified.
     scaled: int | None = None
     # Additional events that count for the metric. A change of the source applies to later events only.
     source: EventSource | None = None
-    # Required for TIME_SUM, and not allowed otherwise. With "hour", a level in gigabytes gives totals in gigabyte-hours.
+    # Required for TIME_SUM, and not allowed otherwise. With "hour", a level in gigabytes gives totals in
+    # gigabyte-hours.
     time_unit: TimeUnit | None = None
-    # TIME_SUM and TIME_AVERAGE only: whether the level resets at the end of each billing period, instead of carrying over.
+    # TIME_SUM and TIME_AVERAGE only: whether the level resets at the end of each billing period, instead of
+    # carrying over.
     ends_with_period: bool = False
     name: str = ""  # for display, such as "API requests"
 
@@ -144,7 +151,10 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def places(self) -> int | None:
-        """The decimal places for displaying totals, thresholds and values. None for COUNT, regardless of `decimals`."""
+        """The decimal places for displaying totals, thresholds and values.
+
+        None for COUNT, regardless of `decimals`.
+        """
         return self.decimals if self.aggregation.has_values else None
 
     @property
@@ -164,12 +174,13 @@ Limit = Literal["hard", "soft"]
 """What `take` does when the balance is used up: a hard limit refuses the event, and a soft limit accepts it as overage."""
 
 
-# `Draw.rate` and `Allowance.every` use default factories so that they are encoded despite `omit_defaults`, as stored feature
-# records require.
+# `Draw.rate` and `Allowance.every` use default factories so that they are encoded despite `omit_defaults`, as
+# stored feature records require.
 class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A metric whose events consume a feature, at a fixed rate or at a rate that depends on a dimension.
 
-    The **rate** is the amount of the feature consumed per event of a COUNT metric, or per 1 of a SUM metric's value.
+    The **rate** is the amount of the feature consumed per event of a COUNT metric, or per 1 of a SUM metric's
+    value.
     """
 
     metric: str  # the code of a COUNT or SUM metric
@@ -188,11 +199,15 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
 
 class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The most that may be taken of a feature in a window. A cap only refuses: it gives nothing, and changes no bill."""
+    """The most that may be taken of a feature in a window.
+
+    A cap only refuses: it gives nothing, and changes no bill.
+    """
 
     code: str  # names the cap in refusals; a plan's or an account's cap replaces one with the same code
     amount: int | None  # per window, as a stored integer; None means unlimited
-    every: str  # "minute", "15 minutes", "hour", "day", "week" or "month", by the account's time zone and billing day
+    # "minute", "15 minutes", "hour", "day", "week" or "month", by the account's time zone and billing day
+    every: str
     from_first_use: bool = (
         False  # the first use opens a window, such as one of "5 hours", rather than the clock
     )
@@ -240,7 +255,8 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     features: dict[str, Allowance] = {}  # by feature code; `Allowance(None)` gives unlimited or on/off access
     name: str = ""  # for display
     description: str = ""  # free-form text
-    # A "base" plan replaces default allowances, and an "add_on" adds to them. A "pack" is credits that a Stripe checkout grants once.
+    # A "base" plan replaces default allowances, and an "add_on" adds to them. A "pack" is credits that a
+    # Stripe checkout grants once.
     kind: PlanKind = "base"
     group: str = (
         ""  # plans of one kind and group replace each other; an add-on without a group replaces nothing
@@ -253,7 +269,10 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
 
 class Unit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a feature's amounts are shown in. With `Unit("USD", 9)`, a rate of 2,500 is $0.0000025, and 5 * 10**9 reads as $5.00."""
+    """What a feature's amounts are shown in.
+
+    With `Unit("USD", 9)`, a rate of 2,500 is $0.0000025, and 5 * 10**9 reads as $5.00.
+    """
 
     name: str  # a currency's code, such as "USD", or a word, such as "credits"
     decimals: int = 0  # of the rates. The feature's amounts have these besides those of its metrics
@@ -304,19 +323,20 @@ class PropertySets(NamedTuple):
     sets: Sequence[Mapping[str, str]]  # the property sets, which must be distinct and non-empty
 
 
-# The garbage collector doesn't track events, because it would scan every event of a large list again and again. An
-# event is never part of a cycle: it holds strings, numbers and a dictionary of strings.
+# The garbage collector doesn't track events, because it would scan every event of a large list again and
+# again. An event is never part of a cycle: it holds strings, numbers and a dictionary of strings.
 class Event(msgspec.Struct, frozen=True, gc=False):
     """One immutable record of usage.
 
-    `value` is an integer from -2^63 to 2^63-1; use `scale` for decimals. For a COUNT_UNIQUE metric it is an integer from 0 to
-    2^64-1 if `unique_type` is UINT64, and a string if `unique_type` is STRING.
+    `value` is an integer from -2^63 to 2^63-1; use `scale` for decimals. For a COUNT_UNIQUE metric it is an
+    integer from 0 to 2^64-1 if `unique_type` is UINT64, and a string if `unique_type` is STRING.
     """
 
     account_id: int | str  # the account's name, or its number from 0 to 2^64-1
     metric_code: str  # the code of the metric that counts the event
     value: int | str = 1  # the quantity used, or the item to count for COUNT_UNIQUE
-    # A timezone-aware datetime, or integer nanoseconds since the Unix epoch. None means the time at which the event is stored.
+    # A timezone-aware datetime, or integer nanoseconds since the Unix epoch. None means the time at which the
+    # event is stored.
     timestamp: dt.datetime | int | None = None
     properties: dict[str, str] = {}  # string keys and values, including the values of dimensions
     operation_type: OperationType = OperationType.NONE  # COUNT_UNIQUE only: add or remove the value

@@ -54,7 +54,9 @@ def test_months_begin_with_the_billing_day_and_end_in_their_export(name):
 @pytest.mark.ci
 @pytest.mark.parametrize("name", ZONES)
 def test_successive_exports_have_neither_gap_nor_overlap(name):
-    """Each month is exported once it is over everywhere, with the billings that were set by then; later ones change no export."""
+    """Each month is exported once it is over everywhere, with the billings that were set by then; later ones
+    change no export.
+    """
     rng = random.Random(name)
     for day in range(1, 32):
         base = rng.choice([UTC, *TABLES.values()])

@@ -1,4 +1,7 @@
-"""C, Go and the screens name every aggregation. `make check` runs this file, since `mypy` sees only Python."""
+"""C, Go and the screens name every aggregation.
+
+`make check` runs this file, since `mypy` sees only Python.
+"""
 
 import re
 from pathlib import Path

@@ -217,7 +217,9 @@ def test_float_is_refused_with_a_hint():
     ("divisor", "unit"), [(10**9, "seconds"), (10**6, "milliseconds"), (10**3, "microseconds")]
 )
 def test_a_time_in_another_unit_is_refused(divisor, unit):
-    """A time in another unit would lie in January 1970: it would be stored, and missing from this month's total."""
+    """A time in another unit would lie in January 1970: it would be stored, and missing from this month's
+    total.
+    """
     now = 1_790_000_000 * 10**9
     time = now // divisor
     message = f"event 1: its timestamp {time} seems to be in {unit}: pass nanoseconds, or an aware datetime"

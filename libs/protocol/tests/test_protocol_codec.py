@@ -34,6 +34,8 @@ print("decoded")
 
 
 def test_a_type_may_be_decoded_first_by_several_threads():
-    """msgspec learns a type at its first use; a version that let others see it half learnt crashed the process."""
+    """msgspec learns a type at its first use; a version that let others see it half learnt crashed the
+    process.
+    """
     ended = subprocess.run([sys.executable, "-c", RACE], capture_output=True, text=True, timeout=60)
     assert (ended.returncode, ended.stdout.strip(), ended.stderr) == (0, "decoded", "")

@@ -1,7 +1,7 @@
 """Hostile chunks and payloads: validation refuses what is wrong and never reads outside of its bytes.
 
-Chunks and payloads are built here in plain Python from the layout alone. The reads outside are looked for in a
-process of its own, where the bytes end at a page that can't be read: one byte too far kills it.
+Chunks and payloads are built here in plain Python from the layout alone. The reads outside are looked for in
+a process of its own, where the bytes end at a page that can't be read: one byte too far kills it.
 """
 
 import random
@@ -38,7 +38,9 @@ def property_set(properties):
 
 
 class Sections:
-    """The sections of a chunk or payload, by column: None = absent, a tuple of one = constant, a list = plain."""
+    """The sections of a chunk or payload, by column: None = absent, a tuple of one = constant, a list =
+    plain.
+    """
 
     def __init__(self, n, **columns):
         self.n = n

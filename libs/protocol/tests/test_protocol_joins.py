@@ -32,7 +32,9 @@ def owners(records, uid):
 
 @pytest.mark.parametrize("seed", range(30))
 def test_each_event_counts_for_one_account_and_sealed_time_stays(seed):
-    """Also where the bounds of changes go back and forth, as those of different partitions and billing days do."""
+    """Also where the bounds of changes go back and forth, as those of different partitions and billing days
+    do.
+    """
     rng, records = random.Random(seed), {}
     for step in range(30):
         account, other = rng.sample(ACCOUNTS, 2)

@@ -1,4 +1,6 @@
-"""Partitions, their successors, and the places of events, in a cluster that has moved from 2 to 4 to 12 partitions."""
+"""Partitions, their successors, and the places of events, in a cluster that has moved from 2 to 4 to 12
+partitions.
+"""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -36,7 +36,8 @@ def meant(spec: PeriodSpec, zone: ZoneTable, now: str = "2026-12-20T12:00:00Z") 
     return f"{found.start:%Y-%m-%dT%H:%M}", f"{found.end:%Y-%m-%dT%H:%M}"
 
 
-# --- billing days of the caller's ----------------------------------------------------------------------------
+# --- billing days of the caller's
+# ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -88,7 +89,9 @@ def meant(spec: PeriodSpec, zone: ZoneTable, now: str = "2026-12-20T12:00:00Z") 
     ],
 )
 def test_a_customers_own_billing_day(day, zone, now, last, start, end):
-    """`current_billing_period(15)` goes from the 15th to the 15th, at the zone's midnights; it took no day at all."""
+    """`current_billing_period(15)` goes from the 15th to the 15th, at the zone's midnights; it took no day at
+    all.
+    """
     assert meant(current_billing_period(day), table(zone), now) == (start, end)
     assert meant(last_billing_period(day), table(zone), now) == (last, start)
 
@@ -96,7 +99,9 @@ def test_a_customers_own_billing_day(day, zone, now, last, start, end):
 @seeded(120)
 @given(zones_and_instants, st.integers(1, 31))
 def test_months_from_any_day_follow_each_other(case, day):
-    """Now lies in the current one, which begins on the day or on the month's last one; the last one ends there."""
+    """Now lies in the current one, which begins on the day or on the month's last one; the last one ends
+    there.
+    """
     name, now_ns = case
     zone = table(name)
     current = resolve(current_billing_period(day), now_ns, PeriodType.LIFETIME, 1, zone)
@@ -119,7 +124,8 @@ def test_there_is_no_such_billing_day(day):
             name(day)
 
 
-# --- windows -------------------------------------------------------------------------------------------------
+# --- windows
+# -------------------------------------------------------------------------------------------------
 
 
 @seeded(60)
@@ -133,7 +139,9 @@ def test_a_window_of_30_days_is_the_default_billing_period(case):
 
 
 def test_windows_are_exactly_as_long_as_asked():
-    """Also on the day on which clocks change, where a local day has 23 hours; and over the ends of months and years."""
+    """Also on the day on which clocks change, where a local day has 23 hours; and over the ends of months and
+    years.
+    """
     berlin = table("Europe/Berlin")
     now = "2026-03-29T12:00:00Z"
     assert meant(current_period(DAY), berlin, now) == ("2026-03-29T00:00", "2026-03-30T00:00")
@@ -157,7 +165,8 @@ def test_a_length_that_is_none(length):
         current_period(length)
 
 
-# --- as the clocks show it -----------------------------------------------------------------------------------
+# --- as the clocks show it
+# -----------------------------------------------------------------------------------
 
 
 def test_dates_are_read_by_the_metrics_own_clock_changes():
@@ -220,7 +229,8 @@ def test_dates_that_are_none(start, end, words):
         local_period(start, end)
 
 
-# --- on the wire ---------------------------------------------------------------------------------------------
+# --- on the wire
+# ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -279,7 +289,9 @@ class FirstSpec(msgspec.Struct, frozen=True, tag="named"):
 
 
 def test_servers_and_sdks_of_the_first_version():
-    """They understand each other as before, and a server refuses a newer kind instead of taking it for another."""
+    """They understand each other as before, and a server refuses a newer kind instead of taking it for
+    another.
+    """
     for kind in PeriodKind:
         sent = msgspec.msgpack.encode(PeriodSpec(kind, 1, 2, cycle_day=3))
         if kind in NEWER_KINDS:

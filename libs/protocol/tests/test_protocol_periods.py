@@ -44,7 +44,8 @@ def first_second_at(date: dt.date, name: str) -> int:
     return next(s for s in range(step - 20, step + 1) if local(s, name) >= midnight)
 
 
-# --- days, by brute force ------------------------------------------------------------------------------------
+# --- days, by brute force
+# ------------------------------------------------------------------------------------
 
 
 @pytest.mark.ci
@@ -220,7 +221,8 @@ def test_time_ends_where_64_bits_do(period_type, name):
             period_of(bad, period_type, 1, table(name))
 
 
-# --- tables of starts ----------------------------------------------------------------------------------------
+# --- tables of starts
+# ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ZONES)
@@ -288,7 +290,8 @@ def test_a_table_until_the_beginning_has_the_first_period_only():
     assert day_starts(table("America/New_York"), 5 * HOUR_NS + 1) == [-19 * HOUR_NS, 5 * HOUR_NS]
 
 
-# --- hours and buckets ---------------------------------------------------------------------------------------
+# --- hours and buckets
+# ---------------------------------------------------------------------------------------
 
 
 @seeded(200)
@@ -363,7 +366,9 @@ def test_buckets_tile_the_range(case, unit, count, extra):
 
 
 def test_buckets_refuse_what_is_no_range():
-    """A reversed range, an unknown unit and all of time in hours are refused at once; an empty range is empty."""
+    """A reversed range, an unknown unit and all of time in hours are refused at once; an empty range is
+    empty.
+    """
     assert buckets(5, 5, "hour", UTC, 1) == []
     with pytest.raises(InvalidRequestError, match="before its start"):
         buckets(6, 5, "hour", UTC, 1)
@@ -379,7 +384,8 @@ def test_buckets_refuse_what_is_no_range():
     assert months[-1].end_ns == TIME_END_NS
 
 
-# --- instants and periods as values --------------------------------------------------------------------------
+# --- instants and periods as values
+# --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -463,7 +469,8 @@ def test_a_period_shows_datetimes_and_knows_its_instants():
         Period.between(5, 4)
 
 
-# --- symbolic periods ----------------------------------------------------------------------------------------
+# --- symbolic periods
+# ----------------------------------------------------------------------------------------
 
 
 def test_symbols_come_to_periods_of_the_metrics_zone():

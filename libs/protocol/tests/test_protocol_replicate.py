@@ -56,7 +56,9 @@ def test_it_is_not_taken_before_the_handshake() -> None:
 
 
 def test_its_size_is_bounded() -> None:
-    """A replicate frame has its own limit, which the largest record fits, and the header alone shows its size."""
+    """A replicate frame has its own limit, which the largest record fits, and the header alone shows its
+    size.
+    """
     client, server = pair()
     most = limits.REPLICATE_FRAME_BYTES_MAX
     assert BODY_BYTES_MAX[FrameType.REPLICATE] == most > limits.APPEND_FRAME_BYTES_MAX

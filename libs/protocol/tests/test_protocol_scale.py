@@ -66,7 +66,10 @@ def test_scale_is_exact(x, expected):
     ],
 )
 def test_scale_refuses_to_lose_decimals(x):
-    """A seventh decimal is refused, never rounded. Text and decimals may come from a file, floats from a program."""
+    """A seventh decimal is refused, never rounded.
+
+    Text and decimals may come from a file, floats from a program.
+    """
     advice = r"write scale\(round\(x, 6\)\)" if isinstance(x, float) else "round it to 6 if the others"
     with pytest.raises(InvalidRequestError, match=f"more than 6 decimals: .*{advice}"):
         scale(x)
@@ -161,7 +164,9 @@ def test_scale_agrees_with_fractions(x):
     ("given", "words"), [(None, "a total without events"), (1.5, "a float"), ("5", "a str")]
 )
 def test_unscale_names_what_it_cannot_take(given, words):
-    """`unscale(usage.max)` of an account without events said that a NoneType is no integer, and nothing of events."""
+    """`unscale(usage.max)` of an account without events said that a NoneType is no integer, and nothing of
+    events.
+    """
     with pytest.raises(TypeError, match=words):
         unscale(given)
 

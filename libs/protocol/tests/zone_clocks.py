@@ -1,4 +1,6 @@
-"""Time zones in which days and months are odd, instants close to their clock changes, and what their clocks show."""
+"""Time zones in which days and months are odd, instants close to their clock changes, and what their clocks
+show.
+"""
 
 import datetime as dt
 import zoneinfo

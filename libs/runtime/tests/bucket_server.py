@@ -1,8 +1,8 @@
 """An object store on loopback with the strictest rules of all stores.
 
-It speaks S3, the part of Google's XML interface that `obstore` uses, and the same of Azure's blobs. It refuses
-checksums that stream along with the content, as many compatible stores do, and all objects whose names don't begin
-with `rights`, as for a key with few rights. Tests read and change its attributes.
+It speaks S3, the part of Google's XML interface that `obstore` uses, and the same of Azure's blobs. It
+refuses checksums that stream along with the content, as many compatible stores do, and all objects whose
+names don't begin with `rights`, as for a key with few rights. Tests read and change its attributes.
 """
 
 from __future__ import annotations
@@ -130,7 +130,9 @@ _Answer = tuple[int, bytes] | tuple[int, bytes, dict[str, str]]
 
 
 def _common(server: BucketServer, request: Request) -> _Answer:
-    """Answer the requests that all kinds have in common, with uploads in parts as in S3 and Google's interface."""
+    """Answer the requests that all kinds have in common, with uploads in parts as in S3 and Google's
+    interface.
+    """
     method, key, options, headers, body = request
     if method == "POST" and "uploads" in options:
         upload = f"upload-{len(server.requests)}"

@@ -17,7 +17,10 @@ pytest.register_assert_rewrite("etcd_process")
 
 @pytest.fixture(scope="module")
 def shared_etcd(tmp_path_factory):
-    """Start an etcd of one member for all tests of a module. Each test has its own prefix, and none compacts."""
+    """Start an etcd of one member for all tests of a module.
+
+    Each test has its own prefix, and none compacts.
+    """
     from etcd_process import EtcdCluster
 
     with EtcdCluster(tmp_path_factory.mktemp("etcd")) as etcd:
@@ -25,7 +28,9 @@ def shared_etcd(tmp_path_factory):
 
 
 def pytest_asyncio_loop_factories(config, item):
-    """Run tests on asyncio's loop, tests of the transport on uvloop, too, and etcd's own tests on uvloop alone."""
+    """Run tests on asyncio's loop, tests of the transport on uvloop, too, and etcd's own tests on uvloop
+    alone.
+    """
     if item.path.name == "test_runtime_etcd.py":
         return {"uvloop": uvloop.new_event_loop}
     factories = {"asyncio": asyncio.new_event_loop}

@@ -3,8 +3,9 @@
     with EtcdCluster(folder, members=3) as etcd:
         coordinator = EtcdCoordinator(etcd.addresses, rng=random.Random(1))
 
-Elections are quicker than by default, so that the shortest lease is one second. Ports are chosen beforehand, as a
-member must be known to the others before it starts; where another process takes one in between, starting fails.
+Elections are quicker than by default, so that the shortest lease is one second. Ports are chosen beforehand,
+as a member must be known to the others before it starts; where another process takes one in between, starting
+fails.
 """
 
 import os
@@ -123,7 +124,8 @@ class EtcdMember:
     def pause(self):
         """Stop the process by SIGSTOP. It keeps its connections, accepts new ones, and answers nothing."""
         self.process.send_signal(signal.SIGSTOP)
-        # The signal stops one thread after the other. A request may still be answered until all threads have stopped.
+        # The signal stops one thread after the other. A request may still be answered until all threads have
+        # stopped.
         os.waitpid(self.process.pid, os.WUNTRACED)
 
     def resume(self):

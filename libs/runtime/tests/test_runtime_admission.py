@@ -1,4 +1,6 @@
-"""One caller's use of a process leaves the other callers theirs: quotas, slots, connections, buffers and time."""
+"""One caller's use of a process leaves the other callers theirs: quotas, slots, connections, buffers and
+time.
+"""
 
 import asyncio
 import contextlib

@@ -28,7 +28,10 @@ PIECE = bytes(PART_BYTES // 2)
 
 @pytest.fixture(autouse=True)
 def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Make parts small. Keep the client from looking for credentials outside of the test, above all by network."""
+    """Make parts small.
+
+    Keep the client from looking for credentials outside of the test, above all by network.
+    """
     monkeypatch.setattr(buckets, "PART_BYTES", PART_BYTES)
     kept = {
         "AWS_EC2_METADATA_DISABLED": "true",
@@ -367,7 +370,10 @@ GOOGLE_FILE = {
 def test_google_credentials_may_be_federated(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, place: str
 ) -> None:
-    """Workload identity federation is read from a file. The test looks at the settings and opens no client."""
+    """Workload identity federation is read from a file.
+
+    The test looks at the settings and opens no client.
+    """
     file = tmp_path / place
     file.parent.mkdir(parents=True, exist_ok=True)
     if place == "named":
@@ -388,7 +394,10 @@ def test_google_credentials_may_be_federated(
 
 
 def test_a_login_with_azures_command_line_is_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The URL or the environment may name other credentials. The test looks at the settings and opens no client."""
+    """The URL or the environment may name other credentials.
+
+    The test looks at the settings and opens no client.
+    """
 
     def uses_login(options: str = "") -> bool:
         return "use_azure_cli" in bucket_urls.read_url(f"abfs://acc@c/a{options}").settings

@@ -97,7 +97,10 @@ async def test_a_catalog_follows_metrics(coordinator: MemoryCoordinator) -> None
 
 
 async def test_waiting_for_a_revision_reads_the_metrics(coordinator: MemoryCoordinator) -> None:
-    """The watch is silent. A metric that was replaced ends first, and revisions of other keys count as known."""
+    """The watch is silent.
+
+    A metric that was replaced ends first, and revisions of other keys count as known.
+    """
     first = await put(coordinator, "a")
     metrics, seen = watched(Deaf(coordinator))
     await metrics.start()
@@ -363,7 +366,9 @@ async def test_a_catalog_reports_nodes_that_come_and_go(coordinator: MemoryCoord
 
 
 class Slow(Deaf):
-    """A coordinator whose first answer about a metric's units arrives after the units were set, and the watch has said so."""
+    """A coordinator whose first answer about a metric's units arrives after the units were set, and the watch
+    has said so.
+    """
 
     units: UnitsCatalog | None = None
 

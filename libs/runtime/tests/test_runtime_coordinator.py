@@ -756,7 +756,10 @@ async def test_a_change_that_cannot_be_written_is_refused(tmp_path, monkeypatch,
 
 
 async def test_a_full_disk_does_not_keep_a_server_from_stopping(tmp_path, monkeypatch):
-    """The server gives its lease back and is refused at once. The lease's keys are deleted when there is room."""
+    """The server gives its lease back and is refused at once.
+
+    The lease's keys are deleted when there is room.
+    """
     coordinator = FileCoordinator(tmp_path, ManualClock())
     lease = await coordinator.lease_grant(10)
     await coordinator.put(b"a", b"1", lease=lease)
@@ -780,7 +783,10 @@ async def test_a_full_disk_does_not_keep_a_server_from_stopping(tmp_path, monkey
 
 
 async def test_a_failed_sync_ends_the_coordinator(tmp_path, monkeypatch):
-    """The change may be on disk or not. The coordinator answers nothing more, and the next start reads the disk."""
+    """The change may be on disk or not.
+
+    The coordinator answers nothing more, and the next start reads the disk.
+    """
     coordinator = FileCoordinator(tmp_path, ManualClock())
 
     def fail(descriptor):
@@ -874,7 +880,8 @@ async def test_the_coordinators_service_refuses_malformed_calls(operation):
     for _ in range(200):
         body = rng.randbytes(rng.randint(0, 20))
         try:
-            # Random bytes may be a valid poll, which waits as long as its random timeout says. That is rarely long.
+            # Random bytes may be a valid poll, which waits as long as its random timeout says. That is rarely
+            # long.
             async with asyncio.timeout(0.01):
                 await service.on_call(CoordinatorCall(operation, body))
         except (TallymarkError, TimeoutError):

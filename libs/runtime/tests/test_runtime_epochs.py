@@ -84,7 +84,9 @@ async def test_epochs_after_a_raised_base_are_higher_than_all_before(coordinator
 
 
 async def test_a_new_base_is_above_a_lost_one() -> None:
-    """The restored backup is older than the last recovery, so the coordinator doesn't know that recovery's base."""
+    """The restored backup is older than the last recovery, so the coordinator doesn't know that recovery's
+    base.
+    """
     first = MemoryCoordinator(ManualClock())
     await raise_base(first, NOW_NS)
     for i in range(100):

@@ -1,4 +1,6 @@
-"""The coordinator on real etcd processes: members are killed, stopped and restarted, and history is compacted."""
+"""The coordinator on real etcd processes: members are killed, stopped and restarted, and history is
+compacted.
+"""
 
 import asyncio
 import random
@@ -200,7 +202,10 @@ async def test_a_transaction_that_changes_a_key_twice_is_refused(coordinator, et
 
 
 async def test_a_lease_that_runs_out_deletes_its_keys_in_one_revision(coordinator, etcd):
-    """The keys are in order, as with the embedded coordinator. Nothing can use or renew the lease any more."""
+    """The keys are in order, as with the embedded coordinator.
+
+    Nothing can use or renew the lease any more.
+    """
     lease = await coordinator.lease_grant(1)
     for key in (b"n/2", b"n/1"):
         await coordinator.put(key, b"here", lease=lease)
@@ -479,7 +484,9 @@ async def test_an_unreachable_etcd_is_an_error_within_the_timeout(etcd):
 
 
 async def test_a_lost_connection_does_not_end_the_callers_own_deadline(coordinator, etcd):
-    """grpclib ends calls by cancelling their task, and a deadline around the call could take that for its own end."""
+    """grpclib ends calls by cancelling their task, and a deadline around the call could take that for its own
+    end.
+    """
     impatient = connect(etcd, seed=2, timeout_s=0.5)
     await impatient.get(b"k")
     watch = coordinator.watch(b"k", 1)

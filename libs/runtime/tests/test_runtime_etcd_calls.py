@@ -434,7 +434,10 @@ async def test_a_quiet_watch_goes_on_from_the_last_progress_notification():
 
 
 async def test_a_watch_notices_that_etcd_was_restored_from_a_backup():
-    """etcd's revision is lower than the watch's. The watch would miss changes, and ends as after a compaction."""
+    """etcd's revision is lower than the watch's.
+
+    The watch would miss changes, and ends as after a compaction.
+    """
     async with playing(2) as (coordinator, members):
         seen = asyncio.Event()
         first = etcd.WatchResponse(header=header(7), events=[put(b"p/a", 7)])

@@ -50,7 +50,10 @@ def logger():
 
 
 def test_a_json_line_has_the_records_fields():
-    """Fields from `extra` stand beside time, level, logger and message. The process's own fields come first."""
+    """Fields from `extra` stand beside time, level, logger and message.
+
+    The process's own fields come first.
+    """
     record = _record(extra={"partition": 3, "ratio": 0.5, "ok": True, "nothing": None})
     record.created = 1_772_366_400.25
     assert _json(record, {"node": "store-1", "role": "store"}) == {

@@ -140,7 +140,10 @@ async def test_a_question_is_answered_within_the_call(near: Near) -> None:
 
 
 async def test_a_request_is_taken_within_the_call(near: Near) -> None:
-    """Once a first one came as a frame. Its answer may come at once. A paused server, or one that has stopped, takes none."""
+    """Once a first one came as a frame.
+
+    Its answer may come at once. A paused server, or one that has stopped, takes none.
+    """
     answers: list[Any] = []
 
     class Request:

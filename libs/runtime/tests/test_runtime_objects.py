@@ -135,7 +135,10 @@ def test_two_writers_of_one_object_leave_it_whole(target: Target) -> None:
 
 
 def test_files_of_a_dead_writer_are_removed(tmp_path: Path) -> None:
-    """The next writer into that folder removes them after an hour. Younger files may belong to a living writer."""
+    """The next writer into that folder removes them after an hour.
+
+    Younger files may belong to a living writer.
+    """
     writers = [FolderTarget(tmp_path).create("a/one") for _ in range(2)]
     dead, living = FolderTarget(tmp_path).names("a")
     before = (tmp_path / "a" / living).stat().st_mtime - 3601

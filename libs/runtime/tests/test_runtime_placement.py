@@ -114,7 +114,10 @@ async def test_stores_that_start_together_make_one_plan(coordinator: MemoryCoord
 async def test_other_stores_complete_an_interrupted_plan(
     coordinator: MemoryCoordinator, txns: int, applies_last: bool
 ) -> None:
-    """The first store ends in the middle. The others keep its plan although they would have planned otherwise."""
+    """The first store ends in the middle.
+
+    The others keep its plan although they would have planned otherwise.
+    """
     for name in ("a", "b", "c"):
         await add_store(coordinator, name)
     with pytest.raises(UnavailableError):

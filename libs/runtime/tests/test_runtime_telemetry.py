@@ -115,7 +115,10 @@ def test_a_scrape_has_the_figures_of_all_sources():
 
 
 def test_a_scrape_has_the_figures_of_the_process():
-    """Memory, processor time and open files have their usual names. Prometheus's client reads them only on Linux."""
+    """Memory, processor time and open files have their usual names.
+
+    Prometheus's client reads them only on Linux.
+    """
     names = {name for name, _ in _samples(_telemetry(), "process_")}
     usual = {"process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds"}
     assert usual <= names if IS_LINUX else not names
@@ -274,7 +277,10 @@ async def test_a_cancelled_call_to_the_coordinator_is_no_failure():
 
 
 def test_a_process_is_ready_when_all_its_parts_are():
-    """It is not ready before a part has started, nor while it stops. A fatal problem makes it unhealthy, too."""
+    """It is not ready before a part has started, nor while it stops.
+
+    A fatal problem makes it unhealthy, too.
+    """
     readiness, problem, dead = Readiness(), [""], [""]
     assert readiness.problems() == ["nothing has started yet"]
     readiness.starting("store")

@@ -741,7 +741,8 @@ async def test_the_server_reads_no_paused_connection():
         server.pause()
         future = client.submit(FrameType.INGEST, b"second", timeout_s=WAIT_S)
         async with raw_client(server.address, greet=False) as other:
-            # The event loop accepts another connection, so it has run and has read nothing from the first one.
+            # The event loop accepts another connection, so it has run and has read nothing from the first
+            # one.
             other.transport.write(other.connection.initiate(Hello(1, 1)))
             connection.resume()
             for _ in range(20):

@@ -1,13 +1,14 @@
 """Serves alerts to readers that have a cursor: subscribers, and this instance's webhooks.
 
-A reader sends its filter and positions with every call, and no state is kept for it after the response. Positions inside the
-in-memory windows (`tail`) are served from there. Older positions are read from the partition's leader with the filter, page by
-page, until they reach the window (`older_alerts`). Both use the same positions, so there is no gap between them. An unreadable
-partition doesn't block the others. Nor does a partition that has alerts at every call: a page read continues after its reader
-gets a response, and the next call finds the page.
+A reader sends its filter and positions with every call, and no state is kept for it after the response.
+Positions inside the in-memory windows (`tail`) are served from there. Older positions are read from the
+partition's leader with the filter, page by page, until they reach the window (`older_alerts`). Both use the
+same positions, so there is no gap between them. An unreadable partition doesn't block the others. Nor does a
+partition that has alerts at every call: a page read continues after its reader gets a response, and the next
+call finds the page.
 
-Under load, responses are paced (`response_pacer`): a reader that has alerts waits for its turn, and also gets the alerts that
-arrive in the meantime, unless its response is full.
+Under load, responses are paced (`response_pacer`): a reader that has alerts waits for its turn, and also gets
+the alerts that arrive in the meantime, unless its response is full.
 """
 
 from __future__ import annotations
@@ -152,15 +153,16 @@ class AlertSource:
     ) -> AlertsBatch:
         """Return the next matching alerts from a cursor on, at the first alert or at the end of the wait.
 
-        No accounts means all accounts, no codes all metrics. `since` is by partition; a missing one begins at its
-        first record. None stands for the present end, and is answered at once. `next` names every partition.
+        No accounts means all accounts, no codes all metrics. `since` is by partition; a missing one begins at
+        its first record. None stands for the present end, and is answered at once. `next` names every
+        partition.
 
         Raises:
-            UnavailableError: no alerts were found, and a partition couldn't be read from its leader or isn't followed
-                here; another instance may know more.
+            UnavailableError: no alerts were found, and a partition couldn't be read from its leader or isn't
+                followed here; another instance may know more.
             BackpressureError: the filters of all waiting readers have too many accounts and codes.
-            InvalidRequestError: `since` is ahead of all alerts of a partition, so it isn't from this cluster as it is
-                now, and a reader that waited there would miss new alerts.
+            InvalidRequestError: `since` is ahead of all alerts of a partition, so it isn't from this cluster
+                as it is now, and a reader that waited there would miss new alerts.
         """
         if since is None:
             return AlertsBatch([], await self.ends())
@@ -199,8 +201,8 @@ class AlertSource:
     async def ends(self) -> dict[int, int]:
         """Return the end of every partition's records: every alert raised after the answer lies at or above it.
 
-        Concurrent callers share one request. If a leader doesn't answer, the tail's position counts as the end; it
-        may be too early, but never too late.
+        Concurrent callers share one request. If a leader doesn't answer, the tail's position counts as the
+        end; it may be too early, but never too late.
 
         Raises:
             UnavailableError: a partition has neither.
@@ -236,7 +238,10 @@ class AlertSource:
         return (await self.stores.read(question, self._loop.time() + ENDS_S)).next_position
 
     async def _check_ahead(self, partition: int, position: int) -> None:
-        """Refuse a position that the partition's leader hasn't reached either. This instance alone may be behind."""
+        """Refuse a position that the partition's leader hasn't reached either.
+
+        This instance alone may be behind.
+        """
         try:
             end = await self._leaders_end(
                 partition, Consistency.QUORUM
@@ -282,8 +287,8 @@ class AlertSource:
                 self._enqueue(waiter)
                 self._release_later()
             else:
-                # A page that is being read comes or fails in time, so the call waits for it even after its own wait
-                # is over. A page in line may take long; a later call finds it.
+                # A page that is being read comes or fails in time, so the call waits for it even after its
+                # own wait is over. A page in line may take long; a later call finds it.
                 if self.is_closed or (is_late and not reader.is_reading):
                     reader.raise_if_stuck()
                     return reader.batch()
@@ -425,7 +430,10 @@ class _Reader:
             self._source.pages.leave(page, self.waiter)
 
     def collect(self, turn: int) -> None:
-        """Take the alerts that are there. Each turn begins with another partition, so that none is always the last."""
+        """Take the alerts that are there.
+
+        Each turn begins with another partition, so that none is always the last.
+        """
         windows, positions, wanted = self._source.windows, self._positions, self.wanted
         order = wanted.partitions or self._source.partitions
         if len(order) > 1:
@@ -490,9 +498,9 @@ class _Reader:
     def raise_if_stuck(self) -> None:
         """Raise an error if partitions that have to be read can't be read, or aren't followed.
 
-        A reader that has moved on by reading other pages gets no error: it would come back with its old positions,
-        and read the same pages for ever. Moving on in the windows doesn't count, because in a busy cluster every call
-        does that, and repeating it costs nothing.
+        A reader that has moved on by reading other pages gets no error: it would come back with its old
+        positions, and read the same pages for ever. Moving on in the windows doesn't count, because in a busy
+        cluster every call does that, and repeating it costs nothing.
 
         Raises:
             UnavailableError: a partition can't be read, or isn't followed.

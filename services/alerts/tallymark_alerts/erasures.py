@@ -1,8 +1,9 @@
 """Removes erased accounts from the alerts role's memory, and from the coordinator's records of webhooks and senders.
 
-Once a partition's leader has logged an erasure, no store returns the account's name. Every instance then removes the name from
-the alerts in its memory, and one instance clears the records. Dead letters need no change: a dead letter contains only the
-place of its alert, and the alert is read again. A webhook or sender that names the account continues with the account's number.
+Once a partition's leader has logged an erasure, no store returns the account's name. Every instance then
+removes the name from the alerts in its memory, and one instance clears the records. Dead letters need no
+change: a dead letter contains only the place of its alert, and the alert is read again. A webhook or sender
+that names the account continues with the account's number.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class Erasures:
         await self._catalog.close()
 
     async def check(self, call: Call) -> None:
-        """Refuse a call that would store the name or the customer of an erased account. Raises InvalidRequestError."""
+        """Refuse a call that would store the name or the customer of an erased account.
+
+        Raises InvalidRequestError.
+        """
         accounts: Iterable[int] = ()
         if isinstance(call, WebhookCreate | SenderCreate):
             accounts = call.account_ids

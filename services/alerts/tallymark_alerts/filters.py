@@ -1,10 +1,10 @@
 """Finds the waiting readers whose filters match an alert record. Pure.
 
-A **filter** lists accounts and metric codes; no accounts means all accounts, and no codes means all metrics. Waiting readers
-are indexed by filter, and filters by their accounts and codes. The readers for a new record are found by account, by metric, or
-among the filters that have neither, without scanning the other filters. Subscribers return with the same filter at every call,
-so a filter is kept for a while after its last reader leaves. The cost of adding and removing a reader then doesn't grow with
-the size of the filter.
+A **filter** lists accounts and metric codes; no accounts means all accounts, and no codes means all metrics.
+Waiting readers are indexed by filter, and filters by their accounts and codes. The readers for a new record
+are found by account, by metric, or among the filters that have neither, without scanning the other filters.
+Subscribers return with the same filter at every call, so a filter is kept for a while after its last reader
+leaves. The cost of adding and removing a reader then doesn't grow with the size of the filter.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Filter:
     """A filter by accounts and metric codes; an empty kind means all.
 
     Attributes:
-        partitions: the partitions with alerts of the accounts, in order; empty, for all partitions, if the filter has no
-            accounts.
+        partitions: the partitions with alerts of the accounts, in order; empty, for all partitions, if the
+            filter has no accounts.
         is_all: whether every record matches.
     """
 
@@ -109,7 +109,10 @@ class Matching(Generic[W]):
             self._idle[wanted.key] = None
 
     def waiting(self, records: Sequence[AlertRecord]) -> Iterator[W]:
-        """Yield the waiters for any of these records, some more than once. Don't add or remove waiters meanwhile."""
+        """Yield the waiters for any of these records, some more than once.
+
+        Don't add or remove waiters meanwhile.
+        """
         metrics_of: dict[int, set[str]] = {}
         for record in records:
             metrics_of.setdefault(record.account_id, set()).add(record.metric_code)

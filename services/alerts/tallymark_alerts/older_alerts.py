@@ -1,12 +1,13 @@
 """Reads pages of alerts that are older than the in-memory windows from their partitions' leaders.
 
-A few reads per partition run concurrently, and the rest are queued. A page is identified by its partition, its start position
-and its filter; readers that want the same page share it. A page isn't tied to a call: under load a reader gets alerts from
-other partitions before its page arrives, and calls again. A page, or its place in the queue, is therefore kept for a while
-after its last reader leaves, and the reader's next call finds it. The number of retained pages is limited; the page that has
-been unused longest is evicted first.
+A few reads per partition run concurrently, and the rest are queued. A page is identified by its partition,
+its start position and its filter; readers that want the same page share it. A page isn't tied to a call:
+under load a reader gets alerts from other partitions before its page arrives, and calls again. A page, or its
+place in the queue, is therefore kept for a while after its last reader leaves, and the reader's next call
+finds it. The number of retained pages is limited; the page that has been unused longest is evicted first.
 
-If a partition's leader has been unresponsive for a long time, readers get an error at once instead of being queued.
+If a partition's leader has been unresponsive for a long time, readers get an error at once instead of being
+queued.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class Page:
 
     @property
     def key(self) -> tuple[int, int, Any]:
-        """The page's identity. The limit is no part of it, because a reader may come back with another one."""
+        """The page's identity.
+
+        The limit is no part of it, because a reader may come back with another one.
+        """
         return self.number, self.position, self.wanted.key
 
 
@@ -151,7 +155,10 @@ class Pages:
         return self._pages.get((number, position, wanted.key)) if self._pages else None
 
     def ask(self, number: int, position: int, wanted: Filter, limit: int, waiter: Waking) -> Page:
-        """Read a page unless it exists, and wake the waiter when it comes or fails. Call `leave` afterwards."""
+        """Read a page unless it exists, and wake the waiter when it comes or fails.
+
+        Call `leave` afterwards.
+        """
         page = self.find(number, position, wanted)
         if page is None:
             page = Page(number, position, wanted, min(limit, PAGE_RECORDS))

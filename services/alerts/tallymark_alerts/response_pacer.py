@@ -1,7 +1,7 @@
 """Limits the rate of responses to readers under load. Pure.
 
-Every response costs the same, however many alerts it carries. If more responses are due in a second than the rate allows, the
-rest wait for their turn, and carry more alerts by then. Below the rate no response waits.
+Every response costs the same, however many alerts it carries. If more responses are due in a second than the
+rate allows, the rest wait for their turn, and carry more alerts by then. Below the rate no response waits.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """An instance of the alerts role, which forwards alert records to subscribers and webhooks.
 
-This module wires the components together: the tail copies new records from the leaders into in-memory windows, the alert source
-serves readers from the windows and the stores, and webhooks read from the source like any subscriber. An instance keeps no
-subscriber state between calls, so any number of instances can run concurrently, and each can handle any call.
+This module wires the components together: the tail copies new records from the leaders into in-memory
+windows, the alert source serves readers from the windows and the stores, and webhooks read from the source
+like any subscriber. An instance keeps no subscriber state between calls, so any number of instances can run
+concurrently, and each can handle any call.
 """
 
 from __future__ import annotations
@@ -158,7 +159,10 @@ class AlertsService(HandlerBase):
         await self._stores.close()
 
     async def catch_up(self, *, is_first: bool) -> int:
-        """Deliver alerts and report usage now, for a test clock. `is_first`: the clock is about to move. Return when more is due. Raises TallymarkError."""
+        """Deliver alerts and report usage now, for a test clock.
+
+        `is_first`: the clock is about to move. Return when more is due. Raises TallymarkError.
+        """
         ends, windows = await self.source.ends(), self.source.windows
         await poll_until(lambda: all(one in windows and windows[one].end >= end for one, end in ends.items()))
         return min(await self.webhooks.catch_up(), await self.senders.catch_up(is_first=is_first))
@@ -193,7 +197,8 @@ class AlertsService(HandlerBase):
         missing = self.tail.missing()
         if missing:
             return (
-                f"the leaders of {len(missing)} of {self.partition_count} partitions have not been reached yet, "
+                f"the leaders of {len(missing)} of {self.partition_count} partitions have not been reached "
+                "yet, "
                 f"partition {missing[0]} among them"
             )
         return self.webhooks.problem()
@@ -227,7 +232,8 @@ class AlertsService(HandlerBase):
     async def _fetch(self, call: AlertsFetch, caller: CallerId) -> AlertsBatch:
         check_fetch(call, self._config.partition_count)
         left = less_margin(call_deadline() - asyncio.get_running_loop().time())
-        # Subscribers with equal filters share the filter. Only callers that compete with others count each of them.
+        # Subscribers with equal filters share the filter. Only callers that compete with others count each of
+        # them.
         names = len(call.account_ids) + len(call.metric_codes) if caller.kind is CallerKind.KEY else 0
         self._subscribers.take(caller, names)
         try:

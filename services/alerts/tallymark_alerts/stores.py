@@ -29,7 +29,9 @@ class Stores(Protocol):
         ...
 
     async def read(self, call: StoreAlerts, deadline: float) -> AlertsResult:
-        """Read a page from a partition's leader. Retry after retriable errors until the loop's time is `deadline`.
+        """Read a page from a partition's leader.
+
+        Retry after retriable errors until the loop's time is `deadline`.
 
         Raises:
             TallymarkError: no answer came in time, or the leader answered with this error.

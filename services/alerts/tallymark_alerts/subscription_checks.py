@@ -15,7 +15,8 @@ _METRIC_CODE: Final = re.compile(limits.METRIC_CODE_PATTERN)
 def check_fetch(call: AlertsFetch, partition_count: int) -> None:
     """Check a subscriber's request.
 
-    Its accounts and metrics need not exist: a program may subscribe before the first event, or after a metric's end.
+    Its accounts and metrics need not exist: a program may subscribe before the first event, or after a
+    metric's end.
 
     Raises:
         InvalidRequestError: an argument is invalid; the message says which.

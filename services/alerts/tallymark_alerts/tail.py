@@ -1,9 +1,10 @@
 """The tail: follows the new alert records of all partitions at their leaders, and adds them to the in-memory windows.
 
-The tail keeps a position for every partition, and has one call in flight per leader, which covers all partitions of that
-leader. When a partition's leader changes, the tail continues at the new leader from the same position: all replicas number
-records identically, so no record is missed or duplicated. A response that doesn't start exactly at the position is dropped and
-requested again. Only the leader knows which positions have no record; it returns the position at which records continue.
+The tail keeps a position for every partition, and has one call in flight per leader, which covers all
+partitions of that leader. When a partition's leader changes, the tail continues at the new leader from the
+same position: all replicas number records identically, so no record is missed or duplicated. A response that
+doesn't start exactly at the position is dropped and requested again. Only the leader knows which positions
+have no record; it returns the position at which records continue.
 
     begin   the tail asks the leader where its records end; the window starts shortly before that position
     follow  the leader responds to `StoreTail` when it has new records
@@ -194,7 +195,8 @@ class Tail:
         else:
             if end < taken:
                 _log.error(
-                    "partition %d has %d alerts, and had %d: an earlier state of its store was restored. Restart this role, "
+                    "partition %d has %d alerts, and had %d: an earlier state of its store was restored. "
+                    "Restart this role, "
                     "or it misses new alerts",
                     partition,
                     end,
@@ -243,7 +245,8 @@ class Tail:
         if leader.call is not None:
             if wanted <= leader.asked:
                 return
-            # The store ends a call whose caller sends a new one. If it has answered, the records are asked for again.
+            # The store ends a call whose caller sends a new one. If it has answered, the records are asked
+            # for again.
             leader.call.cancel()
             leader.call = None
         if not wanted:

@@ -1,8 +1,8 @@
 """An in-memory window of one partition's newest alert records. Pure.
 
-A window holds the records at positions [start, end) without a gap, and finds those that match a filter by account or by metric,
-without a full scan. The number of records is limited. The oldest are evicted several at a time, so that the cost per record
-stays small; readers get older records from the store.
+A window holds the records at positions [start, end) without a gap, and finds those that match a filter by
+account or by metric, without a full scan. The number of records is limited. The oldest are evicted several at
+a time, so that the cost per record stays small; readers get older records from the store.
 
 Restoring an earlier state of the partition's log skips some positions: the window restarts after them.
 """
@@ -33,7 +33,8 @@ class Window:
 
     Attributes:
         start: the position of its first record.
-        reach: no record has, or will ever have, a position in [reach, start), so a reader there may go on at `start`.
+        reach: no record has, or will ever have, a position in [reach, start), so a reader there may go on at
+            `start`.
         end: the position of the next record to come.
     """
 

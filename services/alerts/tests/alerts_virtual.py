@@ -1,4 +1,6 @@
-"""Virtual time for tests that wait for hours: a loop that moves its clock to the next timer when nothing else is to do."""
+"""Virtual time for tests that wait for hours: a loop that moves its clock to the next timer when nothing else
+is to do.
+"""
 
 from __future__ import annotations
 

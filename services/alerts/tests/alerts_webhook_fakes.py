@@ -1,4 +1,6 @@
-"""Twins of what webhooks need: alerts in memory, an endpoint on loopback, a sender that is told what to answer."""
+"""Twins of what webhooks need: alerts in memory, an endpoint on loopback, a sender that is told what to
+answer.
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,9 @@ from tallymark_alerts.response_pacer import Pacer
 
 @given(st.lists(st.floats(0, 0.5), max_size=200), st.integers(1, 100), st.integers(1, 20))
 def test_the_rate_is_kept(steps: list[float], rate: int, burst: int) -> None:
-    """In any span at most the burst and the rate's answers go out, and a refused answer may go at the given time."""
+    """In any span at most the burst and the rate's answers go out, and a refused answer may go at the given
+    time.
+    """
     now = 1_000.0
     pacer = Pacer(rate, burst, now)
     gone: list[float] = []

@@ -130,7 +130,9 @@ def test_what_there_is_no_room_for_is_kept() -> None:
 
 
 def test_a_place_in_line_is_kept() -> None:
-    """A reader that is answered meanwhile and comes back keeps its place in line; one that doesn't come back loses it."""
+    """A reader that is answered meanwhile and comes back keeps its place in line; one that doesn't come back
+    loses it.
+    """
 
     async def body(s: Scene) -> None:
         s.stores.gate.clear()
@@ -153,7 +155,9 @@ def test_a_place_in_line_is_kept() -> None:
 
 
 def test_what_nobody_waits_for_is_bounded() -> None:
-    """If too many pages have no readers, the one left longest ago is dropped first, even while it is being read."""
+    """If too many pages have no readers, the one left longest ago is dropped first, even while it is being
+    read.
+    """
 
     async def body(s: Scene) -> None:
         reader = Reader()
@@ -180,7 +184,9 @@ def test_what_nobody_waits_for_is_bounded() -> None:
 
 
 def test_after_a_failure_it_rests() -> None:
-    """After a failed read the page isn't read again for a moment, for new readers either; then it can be asked for again."""
+    """After a failed read the page isn't read again for a moment, for new readers either; then it can be
+    asked for again.
+    """
 
     async def body(s: Scene) -> None:
         s.stores.unreadable[0] = UnavailableError("damaged", code=ErrorCode.PARTITION_DAMAGED)
@@ -223,7 +229,9 @@ def test_a_defect_is_a_failure() -> None:
 
 
 def test_nobody_stands_in_line_for_a_lost_partition() -> None:
-    """Readers of a lost partition get an error at once, also those in line when a read fails; reads are still tried."""
+    """Readers of a lost partition get an error at once, also those in line when a read fails; reads are still
+    tried.
+    """
 
     async def body(s: Scene) -> None:
         s.stores.gate.clear()

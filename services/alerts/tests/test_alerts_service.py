@@ -1,4 +1,6 @@
-"""An instance over real sockets: calls that are refused, leaders that move, instances side by side, a graceful end."""
+"""An instance over real sockets: calls that are refused, leaders that move, instances side by side, a
+graceful end.
+"""
 
 from __future__ import annotations
 
@@ -235,7 +237,10 @@ async def test_other_calls_are_refused(world: World) -> None:
 
 
 async def test_it_is_ready_once_it_has_reached_every_leader() -> None:
-    """An instance names the partition whose leader it hasn't reached yet. Once ready, it stays ready when a leader goes."""
+    """An instance names the partition whose leader it hasn't reached yet.
+
+    Once ready, it stays ready when a leader goes.
+    """
     world = World()
     for store in world.stores:
         await store.server.start()

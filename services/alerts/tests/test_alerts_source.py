@@ -179,7 +179,9 @@ def test_callers_at_one_time_share_the_question() -> None:
 
 
 def test_without_a_leader_it_begins_where_the_tail_is() -> None:
-    """Without a leader "from now on" begins at the tail's position; a partition that was never reached gives an error."""
+    """Without a leader "from now on" begins at the tail's position; a partition that was never reached gives
+    an error.
+    """
 
     async def body(s: Scene) -> None:
         s.write(1, 3)
@@ -312,7 +314,9 @@ def test_a_reader_that_goes_leaves_nothing_behind() -> None:
 
 
 def test_readers_that_name_too_much_are_refused() -> None:
-    """If the filters of all waiting readers have too many names, a new reader is refused, unless alerts are there for it."""
+    """If the filters of all waiting readers have too many names, a new reader is refused, unless alerts are
+    there for it.
+    """
 
     async def body(s: Scene) -> None:
         s.write(1)
@@ -407,7 +411,9 @@ def test_a_reader_that_is_stuck_is_told(wait_s: float) -> None:
 
 
 def test_where_a_leader_is_lost_others_are_asked() -> None:
-    """If a leader is lost, its readers soon get an error, unless they have alerts; other readers keep waiting."""
+    """If a leader is lost, its readers soon get an error, unless they have alerts; other readers keep
+    waiting.
+    """
 
     async def body(s: Scene) -> None:
         await s.begin()
@@ -475,7 +481,10 @@ def test_a_lost_leader_keeps_nobody_from_older_alerts_of_others() -> None:
 
 
 def test_it_is_cut_off_from_leaders_that_give_no_word() -> None:
-    """An instance is cut off from a leader that doesn't answer. A partition without a leader doesn't count."""
+    """An instance is cut off from a leader that doesn't answer.
+
+    A partition without a leader doesn't count.
+    """
 
     async def body(s: Scene) -> None:
         await s.begin()
@@ -513,7 +522,9 @@ def test_a_reader_that_comes_before_the_tail_waits_for_it() -> None:
 
 
 def test_a_page_that_does_not_go_on_is_a_failure() -> None:
-    """A page that doesn't go on, because its leader has fewer records, is a failure, and isn't read in an endless loop."""
+    """A page that doesn't go on, because its leader has fewer records, is a failure, and isn't read in an
+    endless loop.
+    """
 
     async def body(s: Scene) -> None:
         s.write(1, 40)
@@ -736,7 +747,9 @@ def test_an_alert_is_found_by_its_position() -> None:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_cursors_pass_over_nothing(seed: int) -> None:
-    """Readers with any filter, limit and wait get each match once, in order, through evictions, failures and moves."""
+    """Readers with any filter, limit and wait get each match once, in order, through evictions, failures and
+    moves.
+    """
 
     async def body(s: Scene) -> None:
         rng = random.Random(seed)
@@ -910,7 +923,9 @@ def test_at_the_end_those_who_wait_are_answered() -> None:
 
 
 def test_offsets_from_before_a_restore_stand_for_the_first_alert_behind_it() -> None:
-    """Offsets from before a restore lead to the first alert after it; the alerts up to there had been skipped."""
+    """Offsets from before a restore lead to the first alert after it; the alerts up to there had been
+    skipped.
+    """
 
     async def body(played: Scene) -> None:
         played.stores.write(1, 3, account=account_in(1))

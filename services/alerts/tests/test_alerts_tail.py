@@ -88,7 +88,10 @@ def scene(body: Callable[[Scene], Coroutine[Any, Any, None]], **config: Any) -> 
 
 
 def test_new_records_come_as_they_are_written() -> None:
-    """New records come into the window once and in order. One waiting call asks for all partitions of a leader."""
+    """New records come into the window once and in order.
+
+    One waiting call asks for all partitions of a leader.
+    """
 
     async def body(s: Scene) -> None:
         await s.begin()
@@ -106,7 +109,9 @@ def test_new_records_come_as_they_are_written() -> None:
 
 
 def test_it_begins_a_little_before_the_end() -> None:
-    """The window begins a little before the end, so that readers from other instances find their positions in it."""
+    """The window begins a little before the end, so that readers from other instances find their positions in
+    it.
+    """
 
     async def body(s: Scene) -> None:
         s.stores.write(0, BEHIND_RECORDS + 1_000)
@@ -141,7 +146,9 @@ def test_a_partition_whose_leader_is_not_there_yet_begins_later() -> None:
 
 
 def test_a_leadership_that_moves_is_followed() -> None:
-    """A moved leadership is followed at once from the same position, and the old leader's call goes on for the others."""
+    """A moved leadership is followed at once from the same position, and the old leader's call goes on for
+    the others.
+    """
 
     async def body(s: Scene) -> None:
         await s.begin()
@@ -163,7 +170,9 @@ def test_a_leadership_that_moves_is_followed() -> None:
 
 
 def test_a_leader_that_does_not_lead_yet_is_asked_again() -> None:
-    """A leader with the key but no epoch yet is asked again with a growing pause, while its other partitions are followed."""
+    """A leader with the key but no epoch yet is asked again with a growing pause, while its other partitions
+    are followed.
+    """
 
     async def body(s: Scene) -> None:
         s.stores.deposed.add((2, "s0"))

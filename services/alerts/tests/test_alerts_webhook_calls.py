@@ -87,7 +87,9 @@ async def test_a_secret_is_made_and_told_once(place: Place) -> None:
 
 
 async def test_a_repeated_creation_finds_the_first(place: Place) -> None:
-    """A repeated creation, also at another instance, returns the first webhook; another filter makes another webhook."""
+    """A repeated creation, also at another instance, returns the first webhook; another filter makes another
+    webhook.
+    """
     made = await asyncio.gather(
         *(
             create(webhooks, secret=SECRET, metric_codes=["a"])
@@ -186,7 +188,9 @@ def test_secrets_of_the_specification(count: int) -> None:
 
 
 async def test_there_are_never_more_than_allowed(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There are never more webhooks than allowed, also if two instances create the last one; a deletion makes room."""
+    """There are never more webhooks than allowed, also if two instances create the last one; a deletion makes
+    room.
+    """
     monkeypatch.setattr(limits, "WEBHOOKS_MAX", 3)
     results = await asyncio.gather(
         *(create((place.one, place.other)[i % 2], f"https://example.org/{i}") for i in range(6)),
@@ -289,7 +293,9 @@ async def test_when_one_letter_cannot_be_read_no_others_are(
 
 
 async def test_letters_become_requests_in_one_step_each(place: Place) -> None:
-    """Each letter becomes a request in one step, over several transactions, and a repeated call changes nothing."""
+    """Each letter becomes a request in one step, over several transactions, and a repeated call changes
+    nothing.
+    """
     info = await create(place.one)
     ids = await place.letters(info.id, 130)
     result = await place.one.answer(WebhookRedeliver(info.id, [*ids[:3], "unknown"]))

@@ -25,7 +25,9 @@ TIMED_OUT = Outcome(OutcomeKind.TIMEOUT, "no answer within 15 s")
 
 
 def test_what_fails_is_tried_again_later_and_later() -> None:
-    """A failed delivery is tried again after 5 s, 10 s, 20 s …, each with up to a fifth more, until it succeeds."""
+    """A failed delivery is tried again after 5 s, 10 s, 20 s …, each with up to a fifth more, until it
+    succeeds.
+    """
 
     async def body(made: Scene) -> None:
         info, sender = await made.create("https://a.example/", lambda _, n: FAILED if n < 8 else DELIVERED)
@@ -202,7 +204,9 @@ def test_gone_pauses_until_it_is_asked_to_go_on() -> None:
 
 @pytest.mark.ci
 def test_too_many_dead_letters_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Too many dead letters pause a webhook; after their redelivery it goes on with the alerts that came meanwhile."""
+    """Too many dead letters pause a webhook; after their redelivery it goes on with the alerts that came
+    meanwhile.
+    """
     monkeypatch.setattr(limits, "WEBHOOK_DEAD_LETTERS_MAX", 60)
 
     async def body(made: Scene) -> None:
@@ -344,7 +348,9 @@ def test_pending_alerts_that_cannot_be_read_hold_up_no_others(count: int) -> Non
 
 @pytest.mark.ci
 def test_one_alert_that_cannot_be_read_holds_up_no_others_of_its_partition() -> None:
-    """An unreadable alert delays no others of its partition; an alert missing in its store is a failed attempt."""
+    """An unreadable alert delays no others of its partition; an alert missing in its store is a failed
+    attempt.
+    """
 
     async def body(made: Scene) -> None:
         info, sender = await made.create("https://a.example/", lambda *_: FAILED)

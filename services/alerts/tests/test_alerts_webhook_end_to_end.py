@@ -31,7 +31,9 @@ async def coordinator() -> AsyncIterator[MemoryCoordinator]:
 
 
 async def test_an_alert_is_posted_with_a_signature_that_verifies(coordinator: MemoryCoordinator) -> None:
-    """A webhook gets only alerts raised after its creation, and the specification's own library verifies them."""
+    """A webhook gets only alerts raised after its creation, and the specification's own library verifies
+    them.
+    """
     alerts = Alerts()
     alerts.add(0, 3)
     webhooks = make_webhooks(coordinator, alerts)
@@ -103,9 +105,13 @@ def test_the_page_says_what_the_code_does() -> None:
     for said in (
         f"{limits.WEBHOOK_PENDING_MAX:,} messages",
         f"{limits.WEBHOOK_DEAD_LETTERS_MAX:,} dead letters",
-        f"{coordinator_records.PENDING_IN_ALL:,} waiting messages and {coordinator_records.LETTERS_IN_ALL:,} dead letters",
         (
-            f"with {limits.WEBHOOKS_MAX:,} webhooks, {coordinator_records.pending_max(limits.WEBHOOKS_MAX)} and "
+            f"{coordinator_records.PENDING_IN_ALL:,} waiting messages and {coordinator_records.LETTERS_IN_ALL:,} "
+            "dead letters"
+        ),
+        (
+            f"with {limits.WEBHOOKS_MAX:,} webhooks, {coordinator_records.pending_max(limits.WEBHOOKS_MAX)} "
+            "and "
             f"{coordinator_records.letters_max(limits.WEBHOOKS_MAX)} each"
         ),
         f"{coordinator_records.WEBHOOKS_BYTES_MAX // 2**20} MiB",
@@ -121,6 +127,9 @@ def test_the_page_says_what_the_code_does() -> None:
     for said in (
         f"at most {write_quota.WRITTEN_BYTES_PER_HOUR // 2**20} MiB of progress an hour",
         f"once {write_quota.LESS_FROM:.0%} of the quota is in use",
-        f"nothing once {write_quota.NOTHING_FROM:.0%} is in use, or the file has reached {write_quota.FILE_NOTHING_FROM:.0%}",
+        (
+            f"nothing once {write_quota.NOTHING_FROM:.0%} is in use, or the file has reached "
+            f"{write_quota.FILE_NOTHING_FROM:.0%}"
+        ),
     ):
         assert said in " ".join(DEPLOY_PAGE.split()), said

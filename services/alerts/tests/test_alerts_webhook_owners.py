@@ -195,7 +195,9 @@ async def create(webhooks: Webhooks, count: int) -> list[str]:
 
 
 def test_rank_and_surplus() -> None:
-    """Instances with fewer webhooks claim first; a part is rounded up; an instance that isn't listed yet counts."""
+    """Instances with fewer webhooks claim first; a part is rounded up; an instance that isn't listed yet
+    counts.
+    """
     held = {"a": 3, "b": 1}
     assert rank("a", held, {"a", "b", "c"}) == 2
     assert rank("b", held, {"a", "b", "c"}) == 1
@@ -256,7 +258,9 @@ def test_a_stop_leaves_nothing_to_be_delivered_again() -> None:
 
 
 def test_a_killed_instance_is_taken_over_and_nothing_is_missed() -> None:
-    """After a kill the webhooks are taken over within about a lease; unwritten deliveries are repeated, and none is missed."""
+    """After a kill the webhooks are taken over within about a lease; unwritten deliveries are repeated, and
+    none is missed.
+    """
 
     async def body(made: Fleet) -> None:
         first = await made.start("a")
@@ -295,7 +299,9 @@ def test_a_lost_lease_is_a_warning_only_if_it_interrupts_a_webhook(
 
 
 def test_an_instance_that_lost_the_coordinator_delivers_nothing_when_its_lease_may_have_run_out() -> None:
-    """An instance without the coordinator stops delivering before another one begins, and gets its part again later."""
+    """An instance without the coordinator stops delivering before another one begins, and gets its part again
+    later.
+    """
 
     async def body(made: Fleet) -> None:
         first = await made.start("a")
@@ -502,7 +508,9 @@ class SlowAnswers:
 
 
 def test_a_write_of_its_own_that_arrives_late_is_not_written_over() -> None:
-    """A late write of an owner that began anew is not overwritten, and the requests that it granted aren't lost."""
+    """A late write of an owner that began anew is not overwritten, and the requests that it granted aren't
+    lost.
+    """
 
     async def play() -> None:
         clock = LoopClock()
@@ -544,7 +552,9 @@ def test_a_write_of_its_own_that_arrives_late_is_not_written_over() -> None:
     "seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 12))]
 )
 def test_whatever_happens_every_alert_is_delivered(seed: int) -> None:
-    """All alerts are delivered while instances are killed, cut off and stopped, answers get lost, and endpoints fail."""
+    """All alerts are delivered while instances are killed, cut off and stopped, answers get lost, and
+    endpoints fail.
+    """
 
     async def body(made: Fleet) -> None:
         rng = made.rng

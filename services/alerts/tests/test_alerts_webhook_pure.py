@@ -72,7 +72,9 @@ def test_what_is_kept_of_an_error_is_bounded() -> None:
 
 @given(st.integers(0, 2**32), st.integers(0, 20 * SECOND))
 def test_attempts_get_rarer_and_end_after_72_hours(seed: int, takes_ns: int) -> None:
-    """Pauses double up to 4 hours, with a fifth more at most, and the last attempt is exactly at the end of the time."""
+    """Pauses double up to 4 hours, with a fifth more at most, and the last attempt is exactly at the end of
+    the time.
+    """
     schedule, rng = Schedule(), random.Random(seed)
     now = NOW
     for attempts in itertools.count(1):
@@ -254,7 +256,9 @@ def test_what_is_read_twice_is_delivered_once() -> None:
 
 
 def test_redelivery_of_what_is_under_way_counts_its_attempts_anew() -> None:
-    """A redelivery of a letter that is under way starts its attempts anew, without a second message meanwhile."""
+    """A redelivery of a letter that is under way starts its attempts anew, without a second message
+    meanwhile.
+    """
     outbox = Outbox(Progress({}, [Pending(0, 5, 9, NOW - HOUR, NOW)]), Schedule(), NOW)
     (delivery,) = outbox.due(NOW, 5)
     outbox.redeliver([(0, 5)], 0, NOW)
@@ -431,7 +435,9 @@ def test_public_addresses(address: str) -> None:
     ],
 )
 def test_addresses_that_are_not_public(address: str) -> None:
-    """Private, loopback, link-local, multicast, reserved, documentation and disguised addresses are not public."""
+    """Private, loopback, link-local, multicast, reserved, documentation and disguised addresses are not
+    public.
+    """
     assert not is_public(address)
 
 

@@ -155,7 +155,9 @@ async def test_what_is_no_answer_is_a_failure(
 
 @pytest.mark.ci
 async def test_the_status_counts_however_the_body_goes_on(make: Callable[..., HttpSender]) -> None:
-    """A 2xx with a body that never ends, drips or is cut off means delivered, and the body is read within limits."""
+    """A 2xx with a body that never ends, drips or is cut off means delivered, and the body is read within
+    limits.
+    """
     for answer, hold in (
         (b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nx", True),
         (b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nx", False),
@@ -189,7 +191,8 @@ async def test_the_status_counts_however_the_body_goes_on(make: Callable[..., Ht
 async def test_whoever_says_2xx_has_the_message(
     make: Callable[..., HttpSender], rest: bytes, reset: bool
 ) -> None:
-    """An answer with a header over 8 KiB was taken for a failure, and its message posted again for three days.
+    """An answer with a header over 8 KiB was taken for a failure, and its message posted again for three
+    days.
 
     Nor does anything else that follows the status matter: malformed or endless headers, chunks and trailers.
     """
@@ -275,7 +278,9 @@ async def test_a_connection_is_used_again(make: Callable[..., HttpSender]) -> No
 async def test_an_idle_connection_that_its_server_closes_costs_no_attempt(
     make: Callable[..., HttpSender],
 ) -> None:
-    """If the server closes an idle connection at the second request, the request is repeated at once over a new one."""
+    """If the server closes an idle connection at the second request, the request is repeated at once over a
+    new one.
+    """
     requests: list[int] = []
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -104,7 +104,9 @@ def test_the_last_attempt_waits_as_long_as_it_was_asked_to() -> None:
 
 
 def test_pauses_double_with_answers_in_a_row() -> None:
-    """Pauses double with each throttling answer in a row; simultaneous messages count as one, and a delivery ends the row."""
+    """Pauses double with each throttling answer in a row; simultaneous messages count as one, and a delivery
+    ends the row.
+    """
     throttle = Throttle()
     now_ns, pauses = 100 * SECOND, []
     for _ in range(8):
@@ -123,7 +125,8 @@ def test_pauses_double_with_answers_in_a_row() -> None:
 def test_an_endpoint_gets_nothing_before_the_time_it_names(status: int) -> None:
     """`Retry-After` was ignored, and a rate limit answered with eight messages at a time.
 
-    No message is sent before that time, also none that is new; then one, and the rest once that was delivered.
+    No message is sent before that time, also none that is new; then one, and the rest once that was
+    delivered.
     """
 
     async def body(made: Scene) -> None:
@@ -155,7 +158,9 @@ def test_an_endpoint_gets_nothing_before_the_time_it_names(status: int) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
 def test_an_endpoint_that_is_overloaded_gets_one_message_at_a_time(status: int) -> None:
-    """An overloaded endpoint gets at most one message a minute after a while, and everything at once when it recovers."""
+    """An overloaded endpoint gets at most one message a minute after a while, and everything at once when it
+    recovers.
+    """
 
     async def body(made: Scene) -> None:
         is_up = False

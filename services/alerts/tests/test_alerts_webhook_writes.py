@@ -1,4 +1,6 @@
-"""What webhooks write to the coordinator: bounded in bytes an hour, and less where its database is nearly full."""
+"""What webhooks write to the coordinator: bounded in bytes an hour, and less where its database is nearly
+full.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +44,11 @@ async def create_many(made: Scene, count: int) -> list[WebhookInfo]:
 
 @pytest.mark.long
 def test_a_long_outage_does_not_fill_the_coordinator() -> None:
-    """35 webhooks with 1,000 waiting alerts each filled etcd within two hours, and no store could lead any more.
+    """35 webhooks with 1,000 waiting alerts each filled etcd within two hours, and no store could lead any
+    more.
 
-    Each webhook has its part of the bytes of an hour, whatever the others do. So one of the 35 is put through the first
-    two hours of an outage.
+    Each webhook has its part of the bytes of an hour, whatever the others do. So one of the 35 is put through
+    the first two hours of an outage.
     """
 
     async def body(made: Scene) -> None:
@@ -89,7 +92,9 @@ def test_taking_over_again_and_again_writes_no_more(monkeypatch: pytest.MonkeyPa
 
 
 def test_requests_do_not_wait_for_the_next_write() -> None:
-    """A webhook that has written ahead of its time grants a request at once, and the coordinator keeps the request."""
+    """A webhook that has written ahead of its time grants a request at once, and the coordinator keeps the
+    request.
+    """
 
     async def body(made: Scene) -> None:
         (info, *_) = await create_many(made, 35)
@@ -112,7 +117,9 @@ def test_requests_do_not_wait_for_the_next_write() -> None:
 
 
 def test_requests_that_come_while_others_are_granted_are_heeded() -> None:
-    """An alert whose redelivery was asked for at the wrong moment was neither delivered nor a dead letter any more."""
+    """An alert whose redelivery was asked for at the wrong moment was neither delivered nor a dead letter any
+    more.
+    """
 
     async def body(made: Scene) -> None:
         info, sender = await made.create("https://a.example/", lambda *_: FAILED)
@@ -153,7 +160,9 @@ def test_requests_that_come_while_others_are_granted_are_heeded() -> None:
 
 
 def test_a_full_database_gets_no_progress_and_loses_no_alert(caplog: pytest.LogCaptureFixture) -> None:
-    """With a full database alerts are still delivered, new owners repeat some, and progress is written when there is room."""
+    """With a full database alerts are still delivered, new owners repeat some, and progress is written when
+    there is room.
+    """
     caplog.set_level(logging.INFO, "tallymark_alerts")
 
     async def body(made: Scene) -> None:
@@ -218,7 +227,10 @@ def test_a_coordinator_that_does_not_tell_its_size_is_written_to_as_usual() -> N
 
 
 def test_a_coordinator_that_refuses_to_tell_its_size_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """The log warns once an hour, as a full database would go unnoticed. A coordinator that is away for a moment is no warning."""
+    """The log warns once an hour, as a full database would go unnoticed.
+
+    A coordinator that is away for a moment is no warning.
+    """
     caplog.set_level(logging.INFO, "tallymark_alerts")
 
     async def body(made: Scene) -> None:
@@ -254,7 +266,9 @@ def test_a_coordinator_that_refuses_to_tell_its_size_is_reported(caplog: pytest.
     ],
 )
 def test_less_is_written_the_fuller_the_database_is(size: Size, share: float) -> None:
-    """The share falls with the used bytes, because free room in the file is used again, and with a file near the quota."""
+    """The share falls with the used bytes, because free room in the file is used again, and with a file near
+    the quota.
+    """
     assert share_of(size) == share
 
 

@@ -39,7 +39,9 @@ def test_it_finds_what_a_look_at_all_does(
     batches: list[list[tuple[int, str]]],
     questions: list[tuple[Filter, int, int]],
 ) -> None:
-    """The window finds the same records as a search of all, for any filter, position and limit, after any appends."""
+    """The window finds the same records as a search of all, for any filter, position and limit, after any
+    appends.
+    """
     window = Window(0, start, records_max)
     everything: list[AlertRecord] = []
     for batch in batches:
@@ -109,7 +111,9 @@ def test_what_is_let_go_leaves_no_index_behind() -> None:
 
 
 def test_a_window_begins_anew_behind_positions_that_are_left_out() -> None:
-    """A reader at a position that was left out goes on at the window's start, while the window has that record."""
+    """A reader at a position that was left out goes on at the window's start, while the window has that
+    record.
+    """
     window = window_of(3, records_max=4)
     window.skip(100)
     assert (len(window), window.reach, window.start, window.end) == (0, 3, 100, 100)

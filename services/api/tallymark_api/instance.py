@@ -1,7 +1,7 @@
 """Runs an API instance: opens the listening socket and starts the HTTP server behind it.
 
-The HTTP library takes longer to import than all the rest of a server, so an instance can defer the import until the first client
-connects. The operating system queues connections in the meantime.
+The HTTP library takes longer to import than all the rest of a server, so an instance can defer the import
+until the first client connects. The operating system queues connections in the meantime.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Size, count and time limits of HTTP requests. A request over a limit is refused quickly, so other requests are still served."""
+"""Size, count and time limits of HTTP requests.
+
+A request over a limit is refused quickly, so other requests are still served.
+"""
 
 from typing import Final
 
@@ -40,7 +43,8 @@ LINGER_SECONDS: Final = 2.0
 CONNECT_SECONDS: Final = 5.0  # for which the first requests wait for a gateway
 CALL_SECONDS: Final = 25.0  # for the cluster to answer, retries included
 GATE_SECONDS: Final = 1.0  # for which a proxy's sub-request waits for the cluster
-# Of an account within a second, from which on the gate asks for a share. For fewer takes, shares cost the server more than they save.
+# Of an account within a second, from which on the gate asks for a share. For fewer takes, shares cost the
+# server more than they save.
 GATE_SHARE_TAKES_MIN: Final = 5
 GATE_TAKES_AT_ONCE: Final = 16  # of one account, that the gate has the cluster decide; others wait
 GATE_QUOTA_SECONDS: Final = 60  # for which the quota in `RateLimit-Policy` is believed

@@ -1,10 +1,12 @@
 """The API's HTTP server: accepts connections, routes requests and enforces limits.
 
-Connections that send nothing, or an incomplete request, are closed after a timeout. The role is stateless: it validates and
-translates requests, and calls the cluster through the SDK. `server.executor` handles a request once it is routed.
+Connections that send nothing, or an incomplete request, are closed after a timeout. The role is stateless: it
+validates and translates requests, and calls the cluster through the SDK. `server.executor` handles a request
+once it is routed.
 
-Another site's page can make a browser send requests. The server therefore refuses a request with a foreign `Origin`, or with a
-`Host` that isn't one of this instance's names: otherwise any DNS name could be pointed at this address.
+Another site's page can make a browser send requests. The server therefore refuses a request with a foreign
+`Origin`, or with a `Host` that isn't one of this instance's names: otherwise any DNS name could be pointed at
+this address.
 """
 
 from __future__ import annotations
@@ -374,7 +376,10 @@ def _described(version: str) -> dict[str, tuple[str, bytes, str]]:
 
 
 def _refusal(error: Exception, request: Request, headers: dict[str, str]) -> Answer:
-    """Return the response to a request that has failed, in the format of the request's protocol. Add its headers."""
+    """Return the response to a request that has failed, in the format of the request's protocol.
+
+    Add its headers.
+    """
     if isinstance(error, ProblemError | TallymarkError):
         found = problem_of(error)
     else:

@@ -69,7 +69,10 @@ OWN_VALUES = {"POST /v1/what-if": {"limit": 2}}  # by route, where a name has an
 
 
 def optional_fields(route: str) -> dict:
-    """Return the optional fields of a route's document, with values. A field with a new name needs one in `VALUES`."""
+    """Return the optional fields of a route's document, with values.
+
+    A field with a new name needs one in `VALUES`.
+    """
     kind = ALL_ROUTES[route].body
     if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
         return {}

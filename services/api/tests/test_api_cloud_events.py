@@ -13,7 +13,9 @@ EVENT = {"specversion": "1.0", "source": "/app", "type": "answer"}
 
 @pytest.fixture(scope="module", autouse=True)
 def metrics(api):
-    """Create metrics that count events of the type `answer`: one with a dimension, and one that looks into no data."""
+    """Create metrics that count events of the type `answer`: one with a dimension, and one that looks into no
+    data.
+    """
     source = {"type": "answer", "dimensions": {"model": "$.model"}}
     for document in (
         {"code": "answers", "dimensions": [{"key": "model"}], "source": source},

@@ -94,7 +94,10 @@ def test_a_file_can_be_a_load(api):
 
 
 def test_a_file_names_the_version_that_it_has_filled(api):
-    """Whoever applies that version has this file's rows, whatever others have stored since. Without a name, the newest counts."""
+    """Whoever applies that version has this file's rows, whatever others have stored since.
+
+    Without a name, the newest counts.
+    """
     assert api("POST", "/v1/metrics", {"code": "named", "aggregation": "sum", "period": "calendar"})[0] == 201
     path, usage = "/v1/metrics/named/loads/aws", "/v1/usage?account=acme&metric=named&period=2026-11"
 

@@ -65,7 +65,9 @@ async def ask(node, key, path, document, content_type="application/json"):
     ],
 )
 async def test_events_count_for_all_their_metrics_or_none(node, path, content_type):
-    """Counted for those alone that the key covers, they would be missing from the others, and nobody would know."""
+    """Counted for those alone that the key covers, they would be missing from the others, and nobody would
+    know.
+    """
     key = await key_for(node, "ingest")
     status, text = await ask(node, key, path, [{**CHAT, "id": "1"}, {**CHAT, "id": "2"}], content_type)
     assert (status, "bound to other metrics" in text) == (403, True), text
@@ -82,7 +84,10 @@ BILLABLE = {"billable_metric": {"code": "new", "aggregation_type": "count_agg"}}
     ("path", "document"), [("/api/v1/meters", METER), ("/api/v1/billable_metrics", BILLABLE)]
 )
 async def test_a_key_for_some_metrics_counts_no_events_of_others(node, path, document):
-    """Neither by a meter nor by a billable metric. What an administrator has made, its program may make again."""
+    """Neither by a meter nor by a billable metric.
+
+    What an administrator has made, its program may make again.
+    """
     key = await key_for(node, "manage")
     status, text = await ask(node, key, path, document)
     assert (status, "a key for all metrics can set this source" in text) == (403, True), text
@@ -91,7 +96,9 @@ async def test_a_key_for_some_metrics_counts_no_events_of_others(node, path, doc
 
 
 async def test_errors_name_no_other_metric_by_any_way(node):
-    """Through the SDK and over HTTP alike: not in a suggestion, nor as the reason why a metric can't be deleted."""
+    """Through the SDK and over HTTP alike: not in a suggestion, nor as the reason why a metric can't be
+    deleted.
+    """
     key = await key_for(node, "manage")
     async with AsyncClient(node.address, key=ADMIN) as admin, AsyncClient(node.address, key=key) as client:
         await admin.metrics.create(MetricSchema(code="newer", source=EventSource(metric="mine")))

@@ -100,7 +100,10 @@ def test_a_client_that_hangs_up_within_a_body_leaves_nothing_in_the_log(api, los
 
 
 def test_an_abandoned_file_takes_no_load_over(api, lost, monkeypatch):
-    """All its events are stored, but it isn't complete. Its client repeats the request, and applies what that has stored."""
+    """All its events are stored, but it isn't complete.
+
+    Its client repeats the request, and applies what that has stored.
+    """
     assert api("POST", "/v1/metrics", {"code": "bill", "aggregation": "sum", "period": "calendar"})[0] == 201
     path = "/v1/files?metric=bill&value=cost&load=aws&replace=true"
     held = Held()

@@ -1,4 +1,6 @@
-"""Every setting that Lago's manual lists for what is served here: done as Lago does it, or refused with what to do instead."""
+"""Every setting that Lago's manual lists for what is served here: done as Lago does it, or refused with what
+to do instead.
+"""
 
 import zlib
 
@@ -54,7 +56,9 @@ def usage(api, subscription, query=""):
     ],
 )
 def test_a_billable_metric_counts_as_in_lago(api, settings, units):
-    """A year ago 3.5 GB and two users came; in this period 4 and 1 GB, another user joins, and one of the first two leaves."""
+    """A year ago 3.5 GB and two users came; in this period 4 and 1 GB, another user joins, and one of the
+    first two leaves.
+    """
     code = f"metric-{zlib.crc32(str(settings).encode())}"
     status, made = create(api, code, **settings)
     assert (status, made["billable_metric"]["recurring"]) == (200, settings.get("recurring", False)), made
@@ -114,7 +118,10 @@ def test_an_event_that_would_count_wrongly_is_refused(api, field, value, advice)
 
 
 def test_a_billable_metric_that_would_lack_events_is_refused(api):
-    """Another metric counts them under the same code. The billable metrics themselves may be created again."""
+    """Another metric counts them under the same code.
+
+    The billable metrics themselves may be created again.
+    """
     assert api("POST", "/v1/metrics", {"code": "elsewhere", "source": {"type": "early"}})[0] == 201
     send(api, "early", "acme", 1)
     status, problem = create(api, "early")

@@ -1,4 +1,6 @@
-"""Every setting that OpenMeter's manual lists for what is served here: done as OpenMeter does it, or refused with what to do instead."""
+"""Every setting that OpenMeter's manual lists for what is served here: done as OpenMeter does it, or refused
+with what to do instead.
+"""
 
 import json
 import urllib.parse

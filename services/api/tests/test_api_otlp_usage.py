@@ -24,7 +24,9 @@ OPERATION = "gen_ai.operation.name"
 
 @pytest.fixture
 def code(request):
-    """Return a name that only this test uses: for its metric, its instrument and the attribute of its accounts."""
+    """Return a name that only this test uses: for its metric, its instrument and the attribute of its
+    accounts.
+    """
     return request.node.name.replace("[", "_").strip("]")[-60:].lstrip("_")
 
 
@@ -34,7 +36,10 @@ def attributes(entries):
 
 
 class Meter:
-    """A metric with a source of OpenTelemetry. It is deleted after its test, so that it counts no later spans."""
+    """A metric with a source of OpenTelemetry.
+
+    It is deleted after its test, so that it counts no later spans.
+    """
 
     def __init__(self, api, code):
         self.api, self.code, self.made = api, code, []

@@ -12,7 +12,10 @@ METRIC = {"code": "calls", "aggregation": "sum", "period": "calendar", "time_zon
 
 @pytest.fixture(scope="module", autouse=True)
 def _history(api):
-    """Store an event at 00:30 of each of Tokyo's DAYS, with a bit of its own as the value. `acme` is billed on the 15th."""
+    """Store an event at 00:30 of each of Tokyo's DAYS, with a bit of its own as the value.
+
+    `acme` is billed on the 15th.
+    """
     assert api("POST", "/v1/metrics", METRIC)[0] == 201
     events = [
         {"account": account, "metric": "calls", "value": 1 << bit, "time": f"2025-{day}T00:30:00+09:00"}

@@ -1,4 +1,6 @@
-"""Every route that writes honours an `Idempotency-Key`: a repeated request has the effect of one, and gets the same answer."""
+"""Every route that writes honours an `Idempotency-Key`: a repeated request has the effect of one, and gets
+the same answer.
+"""
 
 import json
 
@@ -32,7 +34,8 @@ GAUGE = {
 }
 SPAN = {"traceId": "01", "spanId": "01", "endTimeUnixNano": 10**18, "attributes": ATTRIBUTES}
 CAP = {"code": "monthly", "amount": 800, "every": "month"}
-# A request for each route: the path, where it isn't the route's, and the document. `<name>` is what an earlier answer has as its `name`.
+# A request for each route: the path, where it isn't the route's, and the document. `<name>` is what an
+# earlier answer has as its `name`.
 REQUESTS = [
     ("POST /v1/metrics", "", {"code": "gb", "aggregation": "sum"}),
     (

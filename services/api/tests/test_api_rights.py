@@ -1,4 +1,6 @@
-"""Every HTTP route, and the SDK's call for the same, is asked with keys of every right and scope: both refuse the same keys."""
+"""Every HTTP route, and the SDK's call for the same, is asked with keys of every right and scope: both refuse
+the same keys.
+"""
 
 import asyncio
 import contextlib
@@ -76,8 +78,8 @@ class Rule(NamedTuple):
     """Who may make a route's request about `acme` and `gb`, and the SDK's call for the same."""
 
     rights: str  # their initials: ingest, read, manage, credit, admin; one is needed, or with "+" each
-    # Which keys of a narrower scope are enough. "a": for the account; "m": for the metric; "c": a customer's token. Their capitals: those of
-    # other accounts and metrics, where the answer names nothing else.
+    # Which keys of a narrower scope are enough. "a": for the account; "m": for the metric; "c": a customer's
+    # token. Their capitals: those of other accounts and metrics, where the answer names nothing else.
     scopes: str
     query: str = ""  # the path, where it isn't the route's, and the query
     body: Any = None
@@ -487,7 +489,10 @@ def over_http(connection, route, rule, key):
 
 
 async def over_the_sdk(client, rule, is_shown):
-    """Make the SDK's call; return whether the client's key was enough. Usage that the key doesn't cover may look as if it weren't there."""
+    """Make the SDK's call; return whether the client's key was enough.
+
+    Usage that the key doesn't cover may look as if it weren't there.
+    """
     try:
         await rule.call(client)
     except NotAllowedError:
@@ -665,7 +670,10 @@ async def answer_to(node, secret, route, **changes):
 
 @pytest.mark.ci
 async def test_a_token_that_sets_caps_changes_only_the_customers_own_caps(node):
-    """Whatever `by_customer` says. A plain token and a read-only key change none, and that key issues no such token."""
+    """Whatever `by_customer` says.
+
+    A plain token and a read-only key change none, and that key issues no such token.
+    """
     secrets = {key.name: key.secret for key in await created(node)}
     setting, removing = "PUT /v1/caps", "POST /v1/caps/remove"
     assert (await answer_to(node, secrets["read"], "POST /v1/tokens", sets_caps=True))[0] == 403

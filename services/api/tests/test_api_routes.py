@@ -81,7 +81,10 @@ def test_events_are_stored_and_totals_read_in_units(api, gigabytes):
 
 
 def test_a_count_ignores_values(api):
-    """So events that also carry an amount count. Thresholds are numbers of events, also of a metric with `decimals`."""
+    """So events that also carry an amount count.
+
+    Thresholds are numbers of events, also of a metric with `decimals`.
+    """
     metric = {"code": "parcels", "decimals": 2, "thresholds": [{"code": "second", "value": 2}]}
     assert api("POST", "/v1/metrics", metric)[0] == 201
     assert api("GET", "/v1/metrics/parcels")[1]["thresholds"][0]["value"] == "2"
@@ -121,7 +124,10 @@ def test_a_naive_client_can_tell_what_was_stored(api, gigabytes):
 
 @pytest.mark.parametrize("lines", [False, True])
 def test_a_repeated_request_with_a_key_counts_once(api, gigabytes, lines):
-    """Equal events of one request count each; the request counts once, and a second key counts anew. A repeat has the same answer."""
+    """Equal events of one request count each; the request counts once, and a second key counts anew.
+
+    A repeat has the same answer.
+    """
     account = f"repeats-{lines}"
     events = [{"account": account, "metric": "gb", "value": 1, "time": "2026-01-02T03:04:05Z"}] * 3
     body = "\n".join(map(json.dumps, events)) if lines else json.dumps(events)
@@ -337,7 +343,9 @@ def test_a_page_of_another_site_reaches_nothing(api, gigabytes):
 
 
 def test_names_stay_text(api, gigabytes):
-    """Whatever a caller calls an account comes back as it was, and no character of it ends up in a header or a page."""
+    """Whatever a caller calls an account comes back as it was, and no character of it ends up in a header or
+    a page.
+    """
     name = '=1+1"</script>\\ü🦊'
     assert api("POST", "/v1/events", {"account": name, "metric": "gb", "value": 1})[0] == 200
     listed = [item["account"] for item in api("GET", "/v1/accounts?limit=1000")[1]["accounts"]]
@@ -409,7 +417,9 @@ def test_idle_connections_take_nobody_s_place(api, gigabytes):
 
 
 def test_a_request_that_broke_off_at_any_byte_counts_once_when_repeated(api, gigabytes):
-    """The client sees its connection end, before or after the server has stored the event, and sends all again."""
+    """The client sees its connection end, before or after the server has stored the event, and sends all
+    again.
+    """
     body = json.dumps({"account": "broken", "metric": "gb", "value": 1}).encode()
     host, port = api.address.rsplit(":", 1)
     for number, cut in enumerate((1, 40, -40, -1, None)):
@@ -492,7 +502,9 @@ async def problem_of(client, book, document, **headers):
 
 
 async def test_an_event_is_sent_only_with_its_metric():
-    """The value of an event whose metric isn't known yet can't be read, though a gateway may know the metric by then."""
+    """The value of an event whose metric isn't known yet can't be read, though a gateway may know the metric
+    by then.
+    """
     event = {"account": "a", "metric": "new", "value": 812}
     found = await problem_of(Failing(Receipt(1, [], [], None)), Book(), event)
     assert [(item.index, item.code) for item in found.events] == [(0, "unknown_metric")]

@@ -1,6 +1,7 @@
 """Resolves account names by querying the leader of each name's home partition.
 
-An unresponsive partition delays only its own names: the response lists the unresolved names, and the caller retries them.
+An unresponsive partition delays only its own names: the response lists the unresolved names, and the caller
+retries them.
 """
 
 from __future__ import annotations
@@ -126,7 +127,10 @@ class AccountNames:
         return found.numbers
 
     async def list(self, call: AccountList) -> AccountsResult:
-        """Return named accounts of all partitions, in the order of their names' bytes. Raises TallymarkError."""
+        """Return named accounts of all partitions, in the order of their names' bytes.
+
+        Raises TallymarkError.
+        """
         pages = await asyncio.gather(
             *(
                 self.ask_leader(
@@ -143,7 +147,10 @@ class AccountNames:
         return partition_of_text(name, self._partition_count)
 
     async def names_of(self, numbers: Iterable[int]) -> dict[int, str]:
-        """Return the names of accounts, where they have any. Only the stores keep them. Raises TallymarkError."""
+        """Return the names of accounts, where they have any.
+
+        Only the stores keep them. Raises TallymarkError.
+        """
         homes: dict[int, builtins.list[int]] = {}
         for number in sorted(set(numbers)):
             if number >= NAMED_MIN:
@@ -159,7 +166,10 @@ class AccountNames:
         return {info.account_id: info.account for page in pages for info in page.accounts}
 
     async def ask_leader(self, partition: int, question: Call, kind: type[Any]) -> Any:
-        """Ask a partition's leader about accounts, once. Raises TallymarkError, which is retriable if the leader has left."""
+        """Ask a partition's leader about accounts, once.
+
+        Raises TallymarkError, which is retriable if the leader has left.
+        """
         try:
             return await self._ask(partition, question, kind)
         except UnavailableError as error:
@@ -171,7 +181,8 @@ class AccountNames:
             if error.code != ErrorCode.MALFORMED:
                 raise
             raise UnavailableError(
-                f"the store that leads partition {partition} doesn't support account names yet: finish the upgrade"
+                f"the store that leads partition {partition} doesn't support account names yet: finish the "
+                "upgrade"
             ) from error
 
 

@@ -1,18 +1,19 @@
 """Sends each append to its partition's leader, and retries it until the leader responds.
 
-**No loss, no duplicates.** An append with an unknown outcome (connection lost, no leader, timeout) is resent with identical
-bytes, until a response arrives or all its requests were answered in another way. The leader recognises retried chunks by their
-identities.
+**No loss, no duplicates.** An append with an unknown outcome (connection lost, no leader, timeout) is resent
+with identical bytes, until a response arrives or all its requests were answered in another way. The leader
+recognises retried chunks by their identities.
 
-**Failover.** When a partition gets a new leader, failed appends are sent to it at once. An append that the old leader does not
-answer within `recall_ns` is also sent to the new leader. The first response wins: a leader responds only for committed events,
-and a retry gets the same response as the first attempt.
+**Failover.** When a partition gets a new leader, failed appends are sent to it at once. An append that the
+old leader does not answer within `recall_ns` is also sent to the new leader. The first response wins: a
+leader responds only for committed events, and a retry gets the same response as the first attempt.
 
-**No partition blocks another.** New requests don't wait for a batch that includes a failing or unresponsive partition, and the
-appends queued for that partition have a separate limit.
+**No partition blocks another.** New requests don't wait for a batch that includes a failing or unresponsive
+partition, and the appends queued for that partition have a separate limit.
 
-**Takes pass other appends.** An application waits for a take before it serves its own caller, and a resent batch may wait for the
-leader's disk. So each partition has two **lanes**, one for takes and one for all other appends, each with a limit and a queue.
+**Takes pass other appends.** An application waits for a take before it serves its own caller, and a resent
+batch may wait for the leader's disk. So each partition has two **lanes**, one for takes and one for all other
+appends, each with a limit and a queue.
 
 The states of an append::
 
@@ -189,7 +190,8 @@ class AppendSender:
             append.maybe_stored = True
         is_full = error.code == ErrorCode.DISK_FULL or "retry_after_ms" in (error.details or {})
         if not error.retriable or is_full:
-            # The caller waits until the disk or the memory has room: it backs off, and no appends pile up here.
+            # The caller waits until the disk or the memory has room: it backs off, and no appends pile up
+            # here.
             self._fail_all(append, error, not_stored=refused and not append.maybe_stored)
             self._done(append, now_ns)
             return
@@ -210,7 +212,8 @@ class AppendSender:
         Args:
             partition: its leader has changed, or can be reached now.
             now_ns: the time.
-            target: the leader's address, as in `Append.target`; appends that were sent there are not sent again.
+            target: the leader's address, as in `Append.target`; appends that were sent there are not sent
+                again.
         """
         if not 0 <= partition < self.partition_count:
             return
@@ -276,8 +279,9 @@ class AppendSender:
     def _shed(self, partition: int) -> None:
         """Keep the appends of a failing partition from taking the room of all others: drop the newest.
 
-        Queued and failed appends may take a quarter of the bound, or one append if that is larger. Reading stops at three
-        quarters and goes on at five eighths, so partitions without a leader never keep the gateway from reading.
+        Queued and failed appends may take a quarter of the bound, or one append if that is larger. Reading
+        stops at three quarters and goes on at five eighths, so partitions without a leader never keep the
+        gateway from reading.
         """
         for queue in self._queues[partition]:
             while queue and self._is_too_much_stuck():
@@ -376,7 +380,10 @@ class AppendSender:
             self._uncount(append)
 
     def _check_overdue(self, now_ns: int) -> None:
-        """Check for appends whose response is overdue. This visits all partitions, so it runs only periodically."""
+        """Check for appends whose response is overdue.
+
+        This visits all partitions, so it runs only periodically.
+        """
         config = self.config
         self._overdue_check_ns = now_ns + config.patience_ns // 4
         for partition, live in enumerate(self._live):

@@ -97,7 +97,8 @@ class AuditLog:
         accounts: asks leaders, and knows the names of accounts.
         ask_leader: asks a leader once, also where no call is running.
         store: stores events. Raises TallymarkError.
-        is_known: returns whether every node's release knows the audit log; until then no entry becomes an event.
+        is_known: returns whether every node's release knows the audit log; until then no entry becomes an
+            event.
     """
 
     def __init__(
@@ -253,7 +254,10 @@ class AuditLog:
                 await asyncio.sleep(_MOVE_RETRY_S)
 
     async def _events_of(self, entry: AuditEntry) -> list[Event]:
-        """Return an event for each of an entry's accounts, so that none is left once all are erased. An erased account takes no events."""
+        """Return an event for each of an entry's accounts, so that none is left once all are erased.
+
+        An erased account takes no events.
+        """
         erased = [one for one in entry.accounts if await self._coordinator.get(erasure_key(one)) is not None]
         accounts = [one for one in entry.accounts if one not in erased] or [audit.NO_ACCOUNT]
         events = (audit.event_of(audit.without_erased(entry, erased), account) for account in accounts)
@@ -263,7 +267,10 @@ class AuditLog:
     # ------------------------------------------------------------ listing
 
     async def page(self, call: AuditList, actor: Actor, running: Callable[[], list[AuditEntry]]) -> AuditPage:
-        """Return the entries that a caller asks for and may see. `running` returns those of unfinished operations."""
+        """Return the entries that a caller asks for and may see.
+
+        `running` returns those of unfinished operations.
+        """
         if not 1 <= call.limit <= limits.AUDIT_PAGE_MAX:
             raise InvalidRequestError(f"limit must be 1 to {limits.AUDIT_PAGE_MAX}, not {call.limit}")
         if call.account_id is not None:
@@ -316,7 +323,10 @@ class AuditLog:
     async def _read_back(
         self, call: AuditList, take: Callable[[Iterable[AuditEntry]], None], count_since: Callable[[int], int]
     ) -> int:
-        """Read ever earlier ranges of time, until a page is full or half the call's time is over. Return the start of the last range."""
+        """Read ever earlier ranges of time, until a page is full or half the call's time is over.
+
+        Return the start of the last range.
+        """
         loop, width_ns = asyncio.get_running_loop(), _WINDOW_NS
         until_s = (loop.time() + call_deadline()) / 2
         search, seen = await self._search_for(call.account_id), 0

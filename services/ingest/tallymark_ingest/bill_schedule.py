@@ -2,9 +2,10 @@
 
 Every gateway runs these jobs. A redundant run finds nothing to do, and isn't recorded in the audit log.
 
-The coordinator has the month at which the next closing begins, so a cluster that was off catches up. Without that record, only the
-two latest months are closed: months from before the setting was turned on stay open. The record only moves forward, so that a
-gateway whose clock is behind doesn't make the others catch up on such months.
+The coordinator has the month at which the next closing begins, so a cluster that was off catches up. Without
+that record, only the two latest months are closed: months from before the setting was turned on stay open.
+The record only moves forward, so that a gateway whose clock is behind doesn't make the others catch up on
+such months.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class BillSchedule:
             self._done_day = day
 
     def next_closing_ns(self, bill_end_after: Callable[[int], int]) -> int:
-        """Return when `close_due_bills` next finds a bill. `bill_end_after` returns the first end of any bill after an instant."""
+        """Return when `close_due_bills` next finds a bill.
+
+        `bill_end_after` returns the first end of any bill after an instant.
+        """
         if not self._days:
             return TIME_END_NS
         if self._done_day < 0:

@@ -1,6 +1,7 @@
 """Handles a gateway's calls other than ingestion: accounts, metrics, features, loads, keys and the cluster.
 
-After a change the gateway notifies or queries the stores, so that the change applies to the caller's next events and queries.
+After a change the gateway notifies or queries the stores, so that the change applies to the caller's next
+events and queries.
 """
 
 from __future__ import annotations
@@ -174,8 +175,8 @@ ASK_S: Final = 2.0  # how long a leader may take to answer a question
 class GatewayCalls:
     """Answers calls.
 
-    The arguments are those of `GatewayServer`, with its connections to stores, its core, a function that stores events, and one that
-    makes a client for the steps of operations.
+    The arguments are those of `GatewayServer`, with its connections to stores, its core, a function that
+    stores events, and one that makes a client for the steps of operations.
 
     Attributes:
         cluster: administration of the cluster's stores.
@@ -358,7 +359,8 @@ class GatewayCalls:
             try:
                 result = await self._admin.answer(call, self._grants(connection).metrics)
             finally:
-                # The caller's next events are to be judged by the metric as it now is, even if this call changed nothing.
+                # The caller's next events are to be judged by the metric as it now is, even if this call
+                # changed nothing.
                 self._core.metrics_revision = self._admin.revision
             if isinstance(call, MetricDelete):
                 await self._loads.forget(call.code)
@@ -487,7 +489,10 @@ class GatewayCalls:
         return loads
 
     async def _switch_load(self, connection: ServerConnection, call: LoadApply | LoadRevert) -> LoadsResult:
-        """Apply or revert a load. A retry gets the answer of its first attempt, whatever has become of the load since."""
+        """Apply or revert a load.
+
+        A retry gets the answer of its first attempt, whatever has become of the load since.
+        """
         try:
             version = call.code if isinstance(call, LoadApply) else None
             await self.retention.check_load(call.metric_code, call.name, version)
@@ -516,7 +521,10 @@ class GatewayCalls:
     def pass_level_on(
         self, connection: ServerConnection, request_id: int, call: LevelSet, deadline: float
     ) -> bool:
-        """Have the leader answer a level; return False where it can't be asked now. After a failure `answer` gets the call."""
+        """Have the leader answer a level; return False where it can't be asked now.
+
+        After a failure `answer` gets the call.
+        """
         partition = partition_of(check_account_id(call.account_id), self._partition_count)
         peer = self._stores.get(self._stores.leaders.address(partition))
         left_s = less_margin(deadline - asyncio.get_running_loop().time())
@@ -549,7 +557,10 @@ class GatewayCalls:
         return await self._operations.erasure(new_name("erase", self._rng), account, actor)
 
     async def _review_bills(self) -> None:
-        """Have the adjustments made that are due, while their metrics and features exist. Raises TallymarkError."""
+        """Have the adjustments made that are due, while their metrics and features exist.
+
+        Raises TallymarkError.
+        """
         for partition in range(self._partitioning.partition_count):
             try:
                 marks = await self._ask_leader(partition, StoreBills(partition, MarksGet(None)), MarksResult)
@@ -623,8 +634,8 @@ class GatewayCalls:
     async def _tell_stores(self, question: StoreSources) -> None:
         """Wait until every store knows the sources of metrics, or the features, by which it counts the next events.
 
-        Stores follow the coordinator by themselves, so one that doesn't answer here may know them all the same. A store that can't
-        reach the coordinator loses its leaderships with its lease.
+        Stores follow the coordinator by themselves, so one that doesn't answer here may know them all the
+        same. A store that can't reach the coordinator loses its leaderships with its lease.
         """
         peers = [self._stores.get(address) for address in self._stores.nodes.addresses("store")]
         calls = [peer.call(question, SourcesKnown, timeout_s=ASK_S) for peer in peers if peer is not None]
@@ -658,7 +669,8 @@ class GatewayCalls:
     ) -> dict[int, SourcesKnown]:
         """Wait until every partition has the changes of metrics as of a revision in its log: reads go by them from then on.
 
-        Return by partition what its leader says of the metric with this code, if one is named, and of its source with this revision.
+        Return by partition what its leader says of the metric with this code, if one is named, and of its
+        source with this revision.
 
         Raises:
             UnavailableError: a partition can't say so in time. Its leader follows the coordinator by itself.
@@ -672,7 +684,8 @@ class GatewayCalls:
                 except TallymarkError as error:
                     if not error.retriable or call_deadline() - asyncio.get_running_loop().time() < ASK_S:
                         raise UnavailableError(
-                            f"the change is made, but partition {partition} hasn't applied it yet: {error.message}. Call again "
+                            f"the change is made, but partition {partition} hasn't applied it yet: "
+                            f"{error.message}. Call again "
                             "to wait for it"
                         ) from error
                     await asyncio.sleep(CATCH_UP_S)

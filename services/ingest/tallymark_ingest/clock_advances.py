@@ -30,7 +30,10 @@ class Stop(NamedTuple):
 
 
 DueWork = Callable[[Stop], Awaitable[int]]
-"""Does everything that is due in all roles, and returns when more is due. Raises TimeoutError after `WAIT_S`."""
+"""Does everything that is due in all roles, and returns when more is due.
+
+Raises TimeoutError after `WAIT_S`.
+"""
 
 NO_TEST_CLOCK: Final = (
     "this server has no test clock: start one with `tallymark dev --test-clock` on a new data folder"

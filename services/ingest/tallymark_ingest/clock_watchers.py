@@ -1,8 +1,9 @@
 """Tells SDK clients the time of a test clock, and waits until they know it (ADR 46).
 
-A client dates its requests by the server's time, and a store refuses a chunk that seems old. So a client hears of each step
-before the clock takes it. It keeps one `ClockWatch` open. After each answer it stores its tracked events, adopts the announced time,
-and calls again, which acknowledges the answer. Chunks with the new date wait at the gateway until the clock has caught up with them.
+A client dates its requests by the server's time, and a store refuses a chunk that seems old. So a client
+hears of each step before the clock takes it. It keeps one `ClockWatch` open. After each answer it stores its
+tracked events, adopts the announced time, and calls again, which acknowledges the answer. Chunks with the new
+date wait at the gateway until the clock has caught up with them.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class ClockWatchers:
         return ClockTime(self._clock.now_ns() + self.step_ns, self._announcement, waited_ns)
 
     async def step(self, step_ns: int) -> None:
-        """Announce a later time, and give it to the clock. A watcher that doesn't acknowledge it soon isn't waited for until it calls again."""
+        """Announce a later time, and give it to the clock.
+
+        A watcher that doesn't acknowledge it soon isn't waited for until it calls again.
+        """
         self.step_ns = step_ns
         self._announcement += 1
         announced, self._announced = self._announced, asyncio.Event()
@@ -90,9 +94,10 @@ class ClockWatchers:
                 take()
 
     def hold_early(self, frames: list[Frame], take: Callable[[list[Frame]], None]) -> list[Frame]:
-        """Return the frames whose chunks can be stored now. Give those with the announced date to `take` after the step.
+        """Return the frames whose chunks can be stored now.
 
-        Stored before the step, such a chunk would be forgotten by the step, while its retry still seemed recent.
+        Give those with the announced date to `take` after the step. Stored before the step, such a chunk
+        would be forgotten by the step, while its retry still seemed recent.
         """
         latest_ns = self._clock.now_ns() + _DATED_AHEAD_NS
         for number, frame in enumerate(frames):

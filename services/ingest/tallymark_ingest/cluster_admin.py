@@ -1,12 +1,13 @@
 """Cluster administration: reports which replicas the stores hold, and changes where replicas are placed.
 
-This module handles the Cluster calls. It plans a change (`tallymark_runtime.cluster.planner`) and writes the desired placement
-to `assignments/<partition>`. The partitions' leaders carry it out, one replica at a time, and `status` shows their progress. If
-a gateway or its caller dies midway, at worst the desired placement is partly written, and retrying the call completes it.
+This module handles the Cluster calls. It plans a change (`tallymark_runtime.cluster.planner`) and writes the
+desired placement to `assignments/<partition>`. The partitions' leaders carry it out, one replica at a time,
+and `status` shows their progress. If a gateway or its caller dies midway, at worst the desired placement is
+partly written, and retrying the call completes it.
 
-Changes are mutually exclusive. Each begins with a transaction that requires the key `placement` to be unchanged, and rewrites
-that key. If the change doesn't fit in one transaction, the following transactions require the new `placement`. A change whose
-condition fails is planned again from the new state.
+Changes are mutually exclusive. Each begins with a transaction that requires the key `placement` to be
+unchanged, and rewrites that key. If the change doesn't fit in one transaction, the following transactions
+require the new `placement`. A change whose condition fails is planned again from the new state.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ ClusterCall = (
 
 
 class _Picture(msgspec.Struct, frozen=True):
-    """The cluster as the coordinator has it. Fields are read in this order, so that older data can't overwrite newer."""
+    """The cluster as the coordinator has it.
+
+    Fields are read in this order, so that older data can't overwrite newer.
+    """
 
     placement_item: KeyValue
     placement: Placement
@@ -245,8 +249,8 @@ class ClusterAdmin:
         Raises:
             NotFoundError: no store has this name.
             InvalidRequestError: the other stores are too few for all copies; nothing was changed.
-            UnavailableError: the coordinator can't be reached, other administrators keep changing the cluster, or it
-                has not been placed yet.
+            UnavailableError: the coordinator can't be reached, other administrators keep changing the
+                cluster, or it has not been placed yet.
         """
 
         def plan(picture: _Picture) -> _Change:
@@ -398,7 +402,8 @@ class ClusterAdmin:
         if item is None:
             names = ", ".join(sorted(nodes)[:_NEAR_MAX]) or "none"
             raise UnavailableError(
-                f"the cluster has not been placed yet: it needs as many stores as replicas, and these stores are up: {names}"
+                "the cluster has not been placed yet: it needs as many stores as replicas, and these stores "
+                f"are up: {names}"
             )
         placement = decode_value(Placement, item)
         current = {}
@@ -469,7 +474,8 @@ def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) 
     errors = [
         f"{other}: {item.error}"
         for other, item in told
-        # The outcome of a candidacy changes with every try, and a missing majority is the reason for all of them.
+        # The outcome of a candidacy changes with every try, and a missing majority is the reason for all of
+        # them.
         if item.error and not (lacks_majority and item.error.startswith(NO_LEADER))
     ]
     if lacks_majority:

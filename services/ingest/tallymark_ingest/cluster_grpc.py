@@ -1,7 +1,7 @@
 """Cluster administration over gRPC: the calls of `cluster_admin`, for tools that don't use the frame protocol.
 
-This module translates messages and errors; `ClusterAdmin` executes the calls. The service listens next to the gRPC health
-service, at the address in the setting `grpc`.
+This module translates messages and errors; `ClusterAdmin` executes the calls. The service listens next to the
+gRPC health service, at the address in the setting `grpc`.
 """
 
 from __future__ import annotations

@@ -17,16 +17,19 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     # For each lane of a partition; and batches in flight before requests wait for each other.
     appends_in_flight_max: int = 3
-    # Batches in flight before requests wait if they don't fill a batch. A limit of one gives 5 % more calls on two
-    # busy cores, and longer waits where processors are idle.
+    # Batches in flight before requests wait if they don't fill a batch. A limit of one gives 5 % more calls
+    # on two busy cores, and longer waits where processors are idle.
     small_batches_max: int = 2
-    # A batch with this many events, or bytes, is full: its requests wait for no others. It may have more. Waiting for 32,768
-    # events gained nothing, and cutting batches at 8,192 halved the throughput of 64 callers with 1,000 events each.
+    # A batch with this many events, or bytes, is full: its requests wait for no others. It may have more.
+    # Waiting for 32,768 events gained nothing, and cutting batches at 8,192 halved the throughput of 64
+    # callers with 1,000 events each.
     full_batch_events: int = 8_192
     full_batch_bytes: int = 256 * 1024
-    # Both limits are multiplied for every this many partitions in a batch, because each partition costs a record.
+    # Both limits are multiplied for every this many partitions in a batch, because each partition costs a
+    # record.
     full_batch_partitions: int = 16
-    # After a batch over this many partitions the gateway lingers, for this long per partition. With 16 lingering gained nothing.
+    # After a batch over this many partitions the gateway lingers, for this long per partition. With 16
+    # lingering gained nothing.
     linger_partitions_min: int = 32
     linger_ns_per_partition: int = 150_000
     # How long a request waits for others at most, and a quarter of its timeout.

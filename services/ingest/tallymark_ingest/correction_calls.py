@@ -1,7 +1,7 @@
 """Forwards calls about corrections and adjustments to the leaders of their partitions.
 
-An event's place or an adjustment's id from before a move names a partition of the old cluster. Such a call goes to the
-successor partition.
+An event's place or an adjustment's id from before a move names a partition of the old cluster. Such a call
+goes to the successor partition.
 """
 
 from __future__ import annotations
@@ -123,12 +123,16 @@ def _check_names_successors(until: Mapping[int, int], partitioning: Partitioning
             for partition, end in until.items()
         ):
             raise InvalidRequestError(
-                "the cluster has moved to more partitions meanwhile: call again, with a new preview unless the correction is listed"
+                "the cluster has moved to more partitions meanwhile: call again, with a new preview unless "
+                "the correction is listed"
             )
 
 
 async def _settle_anywhere(call: AdjustmentSettle, partitioning: Partitioning, ask_leader: Ask) -> Message:
-    """Settle adjustments in the partitions that have them now. An unknown id is refused before any is settled."""
+    """Settle adjustments in the partitions that have them now.
+
+    An unknown id is refused before any is settled.
+    """
     holders: dict[str, int] = {}
     for partition in partitioning.successors(call.partition):
         holders |= dict.fromkeys(await _ids_in(partition, call.metric_code, ask_leader), partition)

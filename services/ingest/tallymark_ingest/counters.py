@@ -1,7 +1,7 @@
 """A gateway's counters, which `telemetry` reads.
 
-Outcomes (stored, duplicates, ...) are counted per receipt, so a retried chunk is counted again. The store's counters give the
-number of events in the log.
+Outcomes (stored, duplicates, ...) are counted per receipt, so a retried chunk is counted again. The store's
+counters give the number of events in the log.
 """
 
 from __future__ import annotations

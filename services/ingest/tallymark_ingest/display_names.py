@@ -61,7 +61,10 @@ def _names_caps(allowances: Iterable[Allowance]) -> bool:
 
 
 async def _with_stored_names(call: m.Call, answer: Answer) -> m.Call:
-    """Return an older client's call with the names of what it replaces. An account's cap keeps its name anyway."""
+    """Return an older client's call with the names of what it replaces.
+
+    An account's cap keeps its name anyway.
+    """
     match call:
         case m.MetricCreate() | m.MetricUpdate():
             for info in (await answer(m.MetricList(aggregations=len(AggType)))).metrics:
@@ -84,7 +87,10 @@ async def _with_stored_names(call: m.Call, answer: Answer) -> m.Call:
 
 
 def _without_names(found: m.Message | None) -> m.Message | None:
-    """Return an answer for an older client. A metric's schema stays whole: clients ignore its unknown fields."""
+    """Return an answer for an older client.
+
+    A metric's schema stays whole: clients ignore its unknown fields.
+    """
     match found:
         case m.FeaturesResult():
             return replace(found, features=[_feature_named_as(one, _UNNAMED) for one in found.features])

@@ -1,9 +1,9 @@
 """Builds receipts for chunks that were first sent before the cluster moved to more partitions. Pure.
 
-The old cluster may have answered part of such a chunk, and released SDKs reject a receipt with a different partition count. The
-receipt therefore uses the old count. An old partition's events that were stored before the move form one run of offsets, as
-usual. Events stored after the move are spread over several partitions, which a run can't express: each of them gets its own
-outcome with its place.
+The old cluster may have answered part of such a chunk, and released SDKs reject a receipt with a different
+partition count. The receipt therefore uses the old count. An old partition's events that were stored before
+the move form one run of offsets, as usual. Events stored after the move are spread over several partitions,
+which a run can't express: each of them gets its own outcome with its place.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The gateway's part of an erasure: records the request, clears the account from keys, and asks every store what data remains.
 
-Writing the request's record is the point of no return: stores and alerts instances finish the erasure without the gateway
-(`tallymark_runtime.catalogs.erasures`), and an operation waits for them. An erasure is finished only when every store that is
-up, or holds a replica, confirms it.
+Writing the request's record is the point of no return: stores and alerts instances finish the erasure without
+the gateway (`tallymark_runtime.catalogs.erasures`), and an operation waits for them. An erasure is finished
+only when every store that is up, or holds a replica, confirms it.
 """
 
 from __future__ import annotations
@@ -165,7 +165,8 @@ class ErasureAdmin:
         joined = [one.account_id for one in records if one.is_joined and one.into_id == number]
         if left := [str(account) for account in joined if account not in erased]:
             raise InvalidRequestError(
-                f"other accounts are joined into the account, and would keep the customer's data: erase or separate "
+                "other accounts are joined into the account, and would keep the customer's data: erase or "
+                "separate "
                 f"{', '.join(left[:10])} first. `tallymark accounts joins` lists their names"
             )
 
@@ -210,12 +211,16 @@ class ErasureAdmin:
         if not erasure.is_cleared and any([(await self._coordinator.range(one)).items for one in OF_ALERTS]):
             left.append("webhooks and senders: an alerts instance has yet to clear them")
         if not left:
-            # An embedded coordinator keeps its last state but one in a second file. This change replaces that state, too.
+            # An embedded coordinator keeps its last state but one in a second file. This change replaces that
+            # state, too.
             erasure = await advance(self._coordinator, number, finished_ns=self._clock.now_ns())
         return _info(number, erasure, left)
 
     async def _clear_audit_log(self, number: int) -> list[str]:
-        """Take the texts out of the coordinator's entries of an account, and return what is left. Its other entries are events."""
+        """Take the texts out of the coordinator's entries of an account, and return what is left.
+
+        Its other entries are events.
+        """
         left = []
         for item in (await self._coordinator.range(RECORDS)).items:
             record = decode_value(OperationRecord, item)

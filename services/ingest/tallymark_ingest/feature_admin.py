@@ -1,7 +1,8 @@
 """Creates, updates, lists and deletes features, with transactions on the coordinator keys `features/<code>`.
 
-Each feature has an internal metric whose events are its grants. One transaction creates both, so they share a uid. The metrics
-for monthly usage and overage tracking need their own uids, so each of them is created beforehand.
+Each feature has an internal metric whose events are its grants. One transaction creates both, so they share a
+uid. The metrics for monthly usage and overage tracking need their own uids, so each of them is created
+beforehand.
 """
 
 from __future__ import annotations
@@ -154,7 +155,8 @@ class FeatureAdmin:
                 return feature
             if result.results[0] and await self._coordinator.get(key) is None:
                 raise InvalidRequestError(
-                    f"the metric {schema.code!r} exists, and would hold the feature's grants: choose another code",
+                    f"the metric {schema.code!r} exists, and would hold the feature's grants: choose another "
+                    "code",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
         raise _contended(feature.code)
@@ -162,12 +164,14 @@ class FeatureAdmin:
     async def update(
         self, feature: Feature, found: Found | None = None, caller: FeatureUpdate | None = None
     ) -> Feature:
-        """Change a feature. Events from then on use it up by the new rates, and the default allowance changes at once.
+        """Change a feature.
 
-        A feature without usage tracking gets it, even if nothing else changes. `caller` says what the client's release knows.
+        Events from then on use it up by the new rates, and the default allowance changes at once. A feature
+        without usage tracking gets it, even if nothing else changes. `caller` says what the client's release
+        knows.
 
-        Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError (CHANGED) where it has another
-        version than `found`.
+        Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError
+        (CHANGED) where it has another version than `found`.
         """
         check_feature(feature)
         for _ in range(_ATTEMPTS_MAX):
@@ -178,7 +182,8 @@ class FeatureAdmin:
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
             if caller is not None and _readable(old.feature, caller) != old.feature:
                 raise InvalidRequestError(
-                    f"the feature {feature.code!r} has rates by a dimension, alerts, caps, a unit or a soft limit, which this client's release would drop: update the client",
+                    f"the feature {feature.code!r} has rates by a dimension, alerts, caps, a unit or a soft "
+                    "limit, which this client's release would drop: update the client",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             if old.feature.time_zone != feature.time_zone:
@@ -273,7 +278,8 @@ class FeatureAdmin:
     ) -> Sequence[KeyValue] | None:
         """Create a feature's usage tracking metrics, if it can have them, and return them; None: another change has interfered.
 
-        An attempt that was cut off may have left such a metric, which has no event. `condition` holds while the feature has no tracking.
+        An attempt that was cut off may have left such a metric, which has no event. `condition` holds while
+        the feature has no tracking.
         """
         if not await self._can_track_usage(feature):
             return ()

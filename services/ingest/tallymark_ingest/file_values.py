@@ -1,4 +1,7 @@
-"""Detects usage that was loaded from files. Its values are in units, so setting the metric's decimals later must not rescale them."""
+"""Detects usage that was loaded from files.
+
+Its values are in units, so setting the metric's decimals later must not rescale them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ _EQUAL_MAX: Final = 2**20  # above which that is no number of equal events, but 
 
 
 def may_change_units(before: MetricSchema, after: MetricSchema) -> bool:
-    """Return whether an update gives a metric its first decimals. A metric that a file has made says so itself; early releases' ones don't."""
+    """Return whether an update gives a metric its first decimals.
+
+    A metric that a file has made says so itself; early releases' ones don't.
+    """
     return (
         before.decimals is None
         and before.scaled is None
@@ -45,8 +51,10 @@ async def check_decimals(client: AsyncClient, schema: MetricSchema) -> None:
             for event in page:
                 if _is_of_file(event.id):
                     raise InvalidRequestError(
-                        f"{schema.code!r} has usage that was loaded from files, in units: the {event.value} of {event.account} would read "
-                        f"{in_units(int(event.value), schema.decimals or 0):f}. Create another metric with these decimals, and load the files there"
+                        f"{schema.code!r} has usage that was loaded from files, in units: the {event.value} "
+                        f"of {event.account} would read "
+                        f"{in_units(int(event.value), schema.decimals or 0):f}. Create another metric with "
+                        "these decimals, and load the files there"
                     )
     except (NotAllowedError, NotFoundError):
         return  # the key may not read usage

@@ -1,26 +1,29 @@
 """The gateway's core: turns callers' chunks into appends for the leaders, and the leaders' responses into receipts.
 
-Pure: it uses no socket, event loop or clock. Its inputs are frames, responses and `now_ns` (any monotonic clock). Its output is
-collected with `take_answers` and `take_appends`, and `next_deadline` returns the latest time at which to call `tick`. `server`
-is its shell. Read `Gateway` from top to bottom: `ingest` accepts a chunk, `tick` splits the waiting chunks into appends,
-`append_sender` sends the appends to the leaders, `answered` handles a leader's response, and `_answer` builds the receipt once
-a request's last partition has responded.
+Pure: it uses no socket, event loop or clock. Its inputs are frames, responses and `now_ns` (any monotonic
+clock). Its output is collected with `take_answers` and `take_appends`, and `next_deadline` returns the latest
+time at which to call `tick`. `server` is its shell. Read `Gateway` from top to bottom: `ingest` accepts a
+chunk, `tick` splits the waiting chunks into appends, `append_sender` sends the appends to the leaders,
+`answered` handles a leader's response, and `_answer` builds the receipt once a request's last partition has
+responded.
 
-**Coalescing.** Requests that arrived since the last tick are split together, in one call, into one append per partition: a
-**batch**. The cost of a batch, at the gateway and at every replica, hardly depends on how many requests share it. Under load,
-new requests therefore wait for others, at most `coalesce_ns_max`, while a single caller never waits: see `_waits_for_company`.
-SYNC and ASYNC requests never share an append. Takes wait for company only because of other takes.
+**Coalescing.** Requests that arrived since the last tick are split together, in one call, into one append per
+partition: a **batch**. The cost of a batch, at the gateway and at every replica, hardly depends on how many
+requests share it. Under load, new requests therefore wait for others, at most `coalesce_ns_max`, while a
+single caller never waits: see `_waits_for_company`. SYNC and ASYNC requests never share an append. Takes wait
+for company only because of other takes.
 
-**Lingering.** A batch over many partitions is expensive, and its callers send their next requests one by one. The next batch
-therefore waits until it has as many requests as the previous batch, for about the time that a batch takes. Otherwise the first
-callers to return would each get a batch of their own.
+**Lingering.** A batch over many partitions is expensive, and its callers send their next requests one by one.
+The next batch therefore waits until it has as many requests as the previous batch, for about the time that a
+batch takes. Otherwise the first callers to return would each get a batch of their own.
 
-**Quotas.** Requests wait in the order of their arrival, so one key's backlog would delay every caller. The shell stops reading from
-a key whose requests take a quarter of `pending_bytes_max`, and the core refuses those that would take more than half. While a
-partition fails, its requests would fill every key's quota, so only the limits of `append_sender` hold.
+**Quotas.** Requests wait in the order of their arrival, so one key's backlog would delay every caller. The
+shell stops reading from a key whose requests take a quarter of `pending_bytes_max`, and the core refuses
+those that would take more than half. While a partition fails, its requests would fill every key's quota, so
+only the limits of `append_sender` hold.
 
-**One response.** Every request is answered exactly once. A request that is unresolved at its deadline gets a receipt that lists
-the partitions that did not respond, so its caller can resend the same chunk.
+**One response.** Every request is answered exactly once. A request that is unresolved at its deadline gets a
+receipt that lists the partitions that did not respond, so its caller can resend the same chunk.
 """
 
 from __future__ import annotations
@@ -83,7 +86,8 @@ from tallymark_protocol.values.partitions import Move, Partitioning
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.monitoring.instruments import count_in
 
-# The place of requests among those that wait: SYNC, ASYNC, those that do not plainly store, and those whose events stand together.
+# The place of requests among those that wait: SYNC, ASYNC, those that do not plainly store, and those whose
+# events stand together.
 _TAKES: Final = 2
 _PLACES: Final = {TAKE: _TAKES, int(FrameType.LOOK_UP): 3}
 _ASYNC: Final = 1
@@ -96,7 +100,8 @@ _TOGETHER_EVENTS_MAX: Final = 8_192
 _BATCHES_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
 _EVENTS_PER_TICK: Final = 65_536  # after so many, no further batch begins
 _KEY_IS_FULL: Final = "this key has too many pending requests at the gateway"
-# An event takes a store's time even if it takes no bytes. A key's default quota is thus full with two of the largest chunks.
+# An event takes a store's time even if it takes no bytes. A key's default quota is thus full with two of the
+# largest chunks.
 _QUOTA_BYTES_PER_EVENT: Final = 120
 _DEADLINES_MIN: Final = 1_024  # entries below which the heap of deadlines is left alone
 
@@ -186,9 +191,10 @@ class Gateway(AppendSender):
         kind: int = FrameType.INGEST,
         caller: Hashable | None = None,
     ) -> None:
-        """Take a frame with a chunk: INGEST, TAKE or LOOK_UP. Call `tick` once all frames that came together are taken.
+        """Take a frame with a chunk: INGEST, TAKE or LOOK_UP.
 
-        A request with a `caller` counts for that caller's quota.
+        Call `tick` once all frames that came together are taken. A request with a `caller` counts for that
+        caller's quota.
         """
         try:
             events, flags, metrics = sizes_of(body)
@@ -307,8 +313,9 @@ class Gateway(AppendSender):
     def _waits_for_company(self, now_ns: int) -> bool:
         """Return whether the waiting requests should keep waiting for more requests, while batches are in flight.
 
-        A batch is worth its cost if it is full, or has as many requests as all batches in flight. So few callers don't wait for
-        each other, and many end up in two batches, one of which is in flight while the callers of the other take their answers.
+        A batch is worth its cost if it is full, or has as many requests as all batches in flight. So few
+        callers don't wait for each other, and many end up in two batches, one of which is in flight while the
+        callers of the other take their answers.
         """
         config = self.config
         if now_ns >= self._release_ns:
@@ -390,7 +397,8 @@ class Gateway(AppendSender):
         self._spread = len(appends)
         if self._spread >= self.config.linger_partitions_min:
             batch.linger_ns = self._spread * self.config.linger_ns_per_partition
-        # Only now: queueing can fail an append at once, and a request must know by then what else it waits for.
+        # Only now: queueing can fail an append at once, and a request must know by then what else it waits
+        # for.
         for append in appends:
             self._queue(append, now_ns)
         if batch.left:
@@ -404,7 +412,10 @@ class Gateway(AppendSender):
     # ------------------------------------------------------------ a request's end
 
     def _take_stored(self, append: Append, base: int) -> None:
-        """Add the offsets of an append whose events are all stored to the receipts. The loop runs for each request and partition."""
+        """Add the offsets of an append whose events are all stored to the receipts.
+
+        The loop runs for each request and partition.
+        """
         partition = append.partition
         for request, count in zip(append.requests, append.counts, strict=True):
             left = request.left

@@ -1,8 +1,9 @@
 """Joins and separates accounts, with transactions on the coordinator keys `joins/<account>`.
 
-A change must not affect a closed or sealed line. A gateway therefore first acquires the key `joining`, and then asks the
-accounts' leaders from what time their lines are open; query nodes serve no statements while that key exists. The key also
-serialises changes. Afterwards an operation, or a released SDK, moves the credits and confirms the move with `JoinSettle`.
+A change must not affect a closed or sealed line. A gateway therefore first acquires the key `joining`, and
+then asks the accounts' leaders from what time their lines are open; query nodes serve no statements while
+that key exists. The key also serialises changes. Afterwards an operation, or a released SDK, moves the
+credits and confirms the move with `JoinSettle`.
 """
 
 from __future__ import annotations
@@ -112,7 +113,8 @@ class JoinAdmin:
         Raises:
             InvalidRequestError: the accounts can't be joined; the message says why.
             NotFoundError: the account was never joined.
-            UnavailableError: a node is away or runs an older release; with the code CHANGED, another call came first.
+            UnavailableError: a node is away or runs an older release; with the code CHANGED, another call
+                came first.
         """
         if call.account_id is not None:
             check_account_id(call.account_id)
@@ -126,7 +128,8 @@ class JoinAdmin:
             check_account_id(call.into_id)
             if len(call.credits) > joins.CREDITS_MAX:
                 raise InvalidRequestError(
-                    f"the account has credits in {len(call.credits)} grants, and at most {joins.CREDITS_MAX} move with a join",
+                    f"the account has credits in {len(call.credits)} grants, and at most {joins.CREDITS_MAX} "
+                    "move with a join",
                     code=ErrorCode.TOO_LARGE,
                 )
             await check_nodes(
@@ -160,7 +163,10 @@ class JoinAdmin:
                 await self._coordinator.lease_revoke(lease)
 
     async def _change(self, call: AccountJoin | AccountSeparate, is_mine: Compare) -> tuple[JoinRecord, int]:
-        """Store a change, unless an earlier call has. Return the account's record, and a revision that has the change."""
+        """Store a change, unless an earlier call has.
+
+        Return the account's record, and a revision that has the change.
+        """
         items = (await self._coordinator.range(JOINS)).items
         records = join_records(items)
         own = records.get(call.account_id)
@@ -230,7 +236,10 @@ class JoinAdmin:
         return bounds | {PLANS_UID: max(closed_ns, min(bounds.values(), default=0))}
 
     async def _open_since(self, account: int) -> Bounds:
-        """Return from when on an account's lines are open. A majority confirms the leader, as for a statement."""
+        """Return from when on an account's lines are open.
+
+        A majority confirms the leader, as for a statement.
+        """
         partition = partition_of(account, self._partition_count)
         asked = StoreBills(partition, OpenSince(account), Consistency.QUORUM)
         found: OpenSinceResult = await self._ask_leader(partition, asked, OpenSinceResult)
@@ -261,7 +270,9 @@ class JoinAdmin:
         raise _overtaken()
 
     async def _tell_query_nodes(self, revision: int) -> None:
-        """Wait until every query node goes by the joins as of a revision. A node that starts later reads them by itself.
+        """Wait until every query node goes by the joins as of a revision.
+
+        A node that starts later reads them by itself.
 
         Raises:
             UnavailableError: a query node can't say so in time.
@@ -276,7 +287,8 @@ class JoinAdmin:
                     except TallymarkError as error:
                         if _left_s() < _TELL_S or not (error.retriable or error.code == ErrorCode.CLOSED):
                             raise UnavailableError(
-                                f"the change is made, but the query node at {address} hasn't applied it yet: {error.message}. Call "
+                                f"the change is made, but the query node at {address} hasn't applied it yet: "
+                                f"{error.message}. Call "
                                 "again to wait for it"
                             ) from error
                         await asyncio.sleep(_PAUSE_S)
@@ -297,7 +309,10 @@ class JoinAdmin:
         return self._known
 
     async def with_moved_credits(self) -> list[JoinRecord]:
-        """Return the joins whose credits have moved, earlier ones included, the oldest first. Raises UnavailableError."""
+        """Return the joins whose credits have moved, earlier ones included, the oldest first.
+
+        Raises UnavailableError.
+        """
         version = await self._coordinator.get(JOINS_VERSION)
         revision, known = self._with_credits
         # The end of a move doesn't change the version.
@@ -367,7 +382,8 @@ class JoinAdmin:
 def _running_since(metric: MetricRecord, billings: list[BillingResult], now_ns: int) -> int:
     """Return from when on two accounts are in their running months; 0 where neither account has a billing day.
 
-    The earlier months of such accounts end on different days: usage that moved there could be on two invoices, or on none.
+    The earlier months of such accounts end on different days: usage that moved there could be on two
+    invoices, or on none.
     """
     starts = [billing.start_ns for billing in billings if billing.day]
     if starts and len(starts) < len(billings):

@@ -2,7 +2,8 @@
 
 Changes are transactions on the coordinator records that `tallymark_runtime.auth.access` defines.
 
-The caller generates a key itself and sends only its digest, so the key is never transmitted and a retry creates no second key.
+The caller generates a key itself and sends only its digest, so the key is never transmitted and a retry
+creates no second key.
 """
 
 from __future__ import annotations
@@ -205,7 +206,8 @@ class KeyAdmin:
             if item.key != revoked.key and self._administers(item):
                 return [unchanged(item)]
         raise InvalidRequestError(
-            "this is the last key that may create keys: create another one with the right `admin` for all accounts and metrics first, or "
+            "this is the last key that may create keys: create another one with the right `admin` for all "
+            "accounts and metrics first, or "
             "give the servers the setting admin_key_file"
         )
 
@@ -218,14 +220,16 @@ class KeyAdmin:
                 conditions = [unchanged(item) for item in keys if self._administers(item)][:1]
                 if not conditions:
                     raise InvalidRequestError(
-                        "create a key with the right `admin` for all accounts and metrics first: without it, the key requirement could not be turned off again"
+                        "create a key with the right `admin` for all accounts and metrics first: without it, "
+                        "the key requirement could not be turned off again"
                     )
             nodes = [decode_value(Node, item) for item in (await self._coordinator.range(NODES)).items]
             known = {*self._cluster_mark().split(",")} - {""}
             strangers = sorted({node.node_id for node in nodes if known.isdisjoint(node.mark.split(","))})
             if strangers:
                 raise InvalidRequestError(
-                    "give all nodes the same cluster secret or certificate first, and restart the nodes that started with a different one: "
+                    "give all nodes the same cluster secret or certificate first, and restart the nodes that "
+                    "started with a different one: "
                     f"{', '.join(strangers)[:300]}"
                 )
         for _ in range(_ATTEMPTS_MAX):
@@ -258,7 +262,8 @@ class KeyAdmin:
     async def _token(self, call: KeyToken, issuer: bytes) -> TokenResult:
         if not issuer:
             raise InvalidRequestError(
-                "a customer token is tied to the key that issues it: pass a key with the right `read` as `key`, or set TALLYMARK_KEY"
+                "a customer token is tied to the key that issues it: pass a key with the right `read` as "
+                "`key`, or set TALLYMARK_KEY"
             )
         if not 1 <= call.seconds <= limits.TOKEN_SECONDS_MAX:
             raise InvalidRequestError(

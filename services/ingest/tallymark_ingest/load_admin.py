@@ -1,8 +1,8 @@
 """Begins, applies, reverts and discards loads, with transactions on the coordinator keys `loads/<code>/<name>`.
 
-Each version of a load stores its events in an internal metric. The record of the target metric lists which internal metrics
-count for it, so one transaction applies or reverts a load of any size, or replaces its old version with a new one.
-`load_versions` decides which versions a load has after a change.
+Each version of a load stores its events in an internal metric. The record of the target metric lists which
+internal metrics count for it, so one transaction applies or reverts a load of any size, or replaces its old
+version with a new one. `load_versions` decides which versions a load has after a change.
 """
 
 from __future__ import annotations
@@ -93,7 +93,8 @@ class LoadAdmin:
     """Answers the Load calls.
 
     Attributes:
-        revision: of the last change of what counts that was made or found here; partitions have to learn of it.
+        revision: of the last change of what counts that was made or found here; partitions have to learn of
+            it.
     """
 
     def __init__(self, coordinator: Coordinator, clock: Clock, rng: random.Random) -> None:
@@ -109,7 +110,8 @@ class LoadAdmin:
             return LoadsResult(await self.loads_of(call.metric_code))
         if is_internal(call.metric_code):
             raise InvalidRequestError(
-                f"{call.metric_code!r} is an internal metric: it has no loads, and its events can't be changed"
+                f"{call.metric_code!r} is an internal metric: it has no loads, and its events can't be "
+                "changed"
             )
         if isinstance(call, VoidsOpen):
             second = await self.second_metrics(call.metric_code)
@@ -172,7 +174,10 @@ class LoadAdmin:
         return found
 
     async def loads_of(self, code: str) -> list[LoadInfo]:
-        """Return the loads of a metric, the oldest first, and that of its voided events. Raises NotFoundError."""
+        """Return the loads of a metric, the oldest first, and that of its voided events.
+
+        Raises NotFoundError.
+        """
         metric, items = await self._read(code)
         found = [_info(metric_of(metric), decode_value(Load, item)) for item in items.values()]
         return sorted(found, key=lambda load: (load.created_at_ns, load.name))
@@ -198,7 +203,8 @@ class LoadAdmin:
                 return _info(record, old, old.staged_code)
             if old.code:
                 raise AlreadyExistsError(
-                    f"the load {name!r} of {code!r} was applied already: replace it (--replace, replace=True), or choose another name for "
+                    f"the load {name!r} of {code!r} was applied already: replace it (--replace, "
+                    "replace=True), or choose another name for "
                     "further usage"
                 )
         if item is None and len(items) >= limits.PARTS_MAX:
@@ -244,7 +250,10 @@ class LoadAdmin:
         return _info(metric_of(metric), changed, version)
 
     async def _open_voids(self, code: str) -> LoadInfo | None:
-        """Have the copies of voided events subtracted. They are a load without a name, which is applied before it has any."""
+        """Have the copies of voided events subtracted.
+
+        They are a load without a name, which is applied before it has any.
+        """
         metric, items = await self._read(code)
         record = metric_of(metric)
         if not record.schema.aggregation.subtracts:
@@ -418,7 +427,10 @@ def _check_found(call: LoadApply | LoadRevert | LoadDiscard, load: Load) -> None
 
 
 def _info(record: MetricRecord, load: Load, version: str = "") -> LoadInfo:
-    """Return what callers are told of a load. The answer to a call about one version names no other as `staged_code`."""
+    """Return what callers are told of a load.
+
+    The answer to a call about one version names no other as `staged_code`.
+    """
     if _counts(record, load):
         state = LoadState.APPLIED
     else:

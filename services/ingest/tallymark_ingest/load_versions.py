@@ -1,8 +1,9 @@
 """Computes the versions that a load has after each kind of change. Pure.
 
-A load has at most one version that is applied, or was applied last, and may have staged versions. Versions are ordered by when
-they began, and staged versions follow the applied one: applying a version removes all earlier versions. A delayed call
-therefore finds its version as it left it, or not at all, and never acts on another version.
+A load has at most one version that is applied, or was applied last, and may have staged versions. Versions
+are ordered by when they began, and staged versions follow the applied one: applying a version removes all
+earlier versions. A delayed call therefore finds its version as it left it, or not at all, and never acts on
+another version.
 """
 
 from __future__ import annotations
@@ -75,7 +76,10 @@ def check_applied(load: Load, code: str) -> None:
 
 
 def switched(load: Load, now_ns: int, *, code: str) -> Load:
-    """Note when a load was applied or reverted. No two changes have the same time, so that a time names a state."""
+    """Note when a load was applied or reverted.
+
+    No two changes have the same time, so that a time names a state.
+    """
     return msgspec.structs.replace(load, code=code, changed_ns=max(now_ns, load.changed_ns + 1))
 
 
@@ -112,5 +116,6 @@ def _codes(versions: tuple[StagedVersion, ...]) -> tuple[str, ...]:
 def _check(load: Load, code: str) -> None:
     if code and code not in load.codes:
         raise NotFoundError(
-            f"the load {load.name!r} doesn't have this version any more: a later version replaced it, or it was discarded"
+            f"the load {load.name!r} doesn't have this version any more: a later version replaced it, or it "
+            "was discarded"
         )

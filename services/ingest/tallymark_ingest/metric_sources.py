@@ -1,7 +1,8 @@
-"""Validation rules for derived metrics, which count the events of a source metric (`EventSource.metric`). Pure.
+"""Validation rules for derived metrics, which count the events of a source metric (`EventSource.metric`).
 
-An event counts for the derived metric if the source metric accepts it. Both must therefore accept the same values, in the same
-units, and a derived metric that seals its periods needs a source metric that seals the same periods.
+Pure. An event counts for the derived metric if the source metric accepts it. Both must therefore accept the
+same values, in the same units, and a derived metric that seals its periods needs a source metric that seals
+the same periods.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ def check_counting(schema: MetricSchema, counted: MetricSchema) -> None:
         )
     if share_units(schema) and schema.decimals != counted.decimals:
         raise _invalid(
-            f"{pair}: {schema.code!r} has {_decimals(schema)}, and {counted.code!r} has {_decimals(counted)}. They share their "
+            f"{pair}: {schema.code!r} has {_decimals(schema)}, and {counted.code!r} has "
+            f"{_decimals(counted)}. They share their "
             f"units: give {schema.code!r} the decimals of {counted.code!r}"
         )
     _check_late_changes(schema, counted)
@@ -46,7 +48,9 @@ def check_counting(schema: MetricSchema, counted: MetricSchema) -> None:
 
 
 def check_counted(old: MetricSchema, new: MetricSchema | None, counting: Sequence[MetricSchema]) -> None:
-    """Check a change of a metric whose events other metrics count, `counting`. `new` is None where it is to be deleted.
+    """Check a change of a metric whose events other metrics count, `counting`.
+
+    `new` is None where it is to be deleted.
 
     Raises:
         InvalidRequestError: their totals would come apart.
@@ -70,7 +74,8 @@ def check_counted(old: MetricSchema, new: MetricSchema | None, counting: Sequenc
 def _check_late_changes(schema: MetricSchema, counted: MetricSchema, others: Sequence[str] = ()) -> None:
     if schema.carries_over and not counted.carries_over and counted.grace_seconds is not None:
         raise _invalid(
-            f"{schema.code!r} can't count the events of {counted.code!r} where that metric refuses the changes of sealed periods: "
+            f"{schema.code!r} can't count the events of {counted.code!r} where that metric refuses the "
+            "changes of sealed periods: "
             "a level would stay in effect forever",
             others,
         )
@@ -82,10 +87,14 @@ def share_units(schema: MetricSchema) -> bool:
 
 
 def check_room(counted: str, others: int) -> None:
-    """Check that one more metric than `others` may count the events of `counted`. Raises InvalidRequestError."""
+    """Check that one more metric than `others` may count the events of `counted`.
+
+    Raises InvalidRequestError.
+    """
     if others >= limits.SOURCE_METRICS_MAX:
         raise _invalid(
-            f"{limits.SOURCE_METRICS_MAX} metrics count the events of {counted!r} already: no more are allowed"
+            f"{limits.SOURCE_METRICS_MAX} metrics count the events of {counted!r} already: no more are "
+            "allowed"
         )
 
 

@@ -1,14 +1,14 @@
 """Creates, updates, lists and deletes metrics, with transactions on the coordinator keys `metrics/<code>`.
 
-A key's value is a `MetricRecord`. A metric's **uid** is the epoch base plus its key's create revision, which is known only once
-the key is written. The stored record therefore contains only the base, and readers add the key's create revision
-(`tallymark_runtime.cluster.records.metric_of`). A metric is created in one transaction, which requires the epoch base to be
-unchanged, so a uid is never missing or wrong.
+A key's value is a `MetricRecord`. A metric's **uid** is the epoch base plus its key's create revision, which
+is known only once the key is written. The stored record therefore contains only the base, and readers add the
+key's create revision (`tallymark_runtime.cluster.records.metric_of`). A metric is created in one transaction,
+which requires the epoch base to be unchanged, so a uid is never missing or wrong.
 
-Every change is conditional on what was read, so two administrators never overwrite each other: a creation requires the key to
-be absent, an update and a deletion require its last revision. After a failed condition the change is validated again against
-the new state. If the coordinator can't tell whether a change was made, the error is retriable, and a retried creation then
-reports `identical`.
+Every change is conditional on what was read, so two administrators never overwrite each other: a creation
+requires the key to be absent, an update and a deletion require its last revision. After a failed condition
+the change is validated again against the new state. If the coordinator can't tell whether a change was made,
+the error is retriable, and a retried creation then reports `identical`.
 """
 
 from __future__ import annotations
@@ -111,7 +111,10 @@ def _touch(counted: Sequence[KeyValue]) -> list[Operation]:
 
 
 def _whole(item: KeyValue, extras: Mapping[bytes, KeyValue]) -> rules.MetricRecord:
-    """Return the metric under a key, with what lies beside its record. `extras` has the items of that by their keys."""
+    """Return the metric under a key, with what lies beside its record.
+
+    `extras` has the items of that by their keys.
+    """
     record = metric_of(item)
     code = record.schema.code
     schema = msgspec.structs.replace(
@@ -241,7 +244,8 @@ class MetricsAdmin:
         Raises:
             InvalidRequestError: the schema breaks a rule, or the change isn't allowed.
             NotFoundError: no metric has this code.
-            UnavailableError: other administrators keep changing the metric, or (CHANGED) it has another version.
+            UnavailableError: other administrators keep changing the metric, or (CHANGED) it has another
+                version.
         """
         rules.validate(schema)
         has_no_source = schema.source == EventSource()
@@ -325,7 +329,8 @@ class MetricsAdmin:
         codes = [code for load in loads for code in load.codes]
         if len(codes) > _SEALED_MAX:
             raise InvalidRequestError(
-                f"{schema.code!r} has more than {_SEALED_MAX} loads and staged versions: discard some of them before you set grace_seconds",
+                f"{schema.code!r} has more than {_SEALED_MAX} loads and staged versions: discard some of "
+                "them before you set grace_seconds",
                 code=ErrorCode.TOO_LARGE,
             )
         changes: list[Operation] = []
@@ -339,7 +344,9 @@ class MetricsAdmin:
         return changes
 
     async def delete(self, code: str, found: Found | None = None) -> rules.MetricRecord:
-        """Delete a metric, and return it as it was; with `found`, only the one with this uid. Its events stay.
+        """Delete a metric, and return it as it was; with `found`, only the one with this uid.
+
+        Its events stay.
 
         Raises:
             InvalidRequestError: the code is invalid, or another metric counts this one's events.
@@ -375,7 +382,8 @@ class MetricsAdmin:
 
         Raises:
             NotFoundError: there is no such metric.
-            UnavailableError: some store runs a release that may begin to lead a partition before it knows such a source.
+            UnavailableError: some store runs a release that may begin to lead a partition before it knows
+                such a source.
         """
         read = await self._coordinator.txn([], [Get(metric_key(code)), Get(sources_key(code))])
         metrics, sources = read.results

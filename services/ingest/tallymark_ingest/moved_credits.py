@@ -1,6 +1,7 @@
 """Rebalances the credits that moved with a join when the usage of their original account is recounted.
 
-Every gateway polls for differences. Each step is a single idempotent event, so gateways don't need to coordinate.
+Every gateway polls for differences. Each step is a single idempotent event, so gateways don't need to
+coordinate.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ class MovedCredits:
         self._is_due.set()
 
     async def follow(self, account: int) -> None:
-        """Move the differences for an account whose usage was corrected a moment ago. The polls repeat a failed attempt."""
+        """Move the differences for an account whose usage was corrected a moment ago.
+
+        The polls repeat a failed attempt.
+        """
         with contextlib.suppress(TallymarkError):
             reached = {account}  # by the credits, which later joins may have moved on
             for join in await self._joins.with_moved_credits():

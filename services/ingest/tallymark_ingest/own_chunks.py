@@ -56,7 +56,10 @@ class OwnChunks:
         self._sequence = 1
 
     async def store(self, events: Sequence[Event]) -> None:
-        """Store events. One that a leader rejects is lost, and logged. Raises TallymarkError; then some may be stored."""
+        """Store events.
+
+        One that a leader rejects is lost, and logged. Raises TallymarkError; then some may be stored.
+        """
         self._producer = self._producer or self._rng.getrandbits(64)
         chunks, bad = encode_events(events, self._producer, self._sequence, self._now_ns())
         self._sequence += len(chunks)

@@ -1,4 +1,7 @@
-"""Builds the audit log entries of calls that a leader carries out. All attempts at a call get an entry of the same name."""
+"""Builds the audit log entries of calls that a leader carries out.
+
+All attempts at a call get an entry of the same name.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,10 @@ def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
 async def pass_with_entry(
     log: AuditLog, entry: AuditEntry | None, ask: Callable[[AuditEntry | None], Awaitable[A]]
 ) -> A:
-    """Return the answer of a leader, which `ask` gives a call's entry. Store the entry if the leader's release doesn't."""
+    """Return the answer of a leader, which `ask` gives a call's entry.
+
+    Store the entry if the leader's release doesn't.
+    """
     if entry is None or not log.is_known():
         return await ask(None)
     await log.open()

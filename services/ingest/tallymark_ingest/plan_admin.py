@@ -89,7 +89,8 @@ class PlanAdmin:
             InvalidRequestError: the plan breaks a rule, or has subscribers and is to be deleted.
             NotFoundError: there is no such plan, or one of its features doesn't exist.
             AlreadyExistsError: the code of a new plan is taken; `identical` says whether by an equal plan.
-            UnavailableError: some node doesn't support plans; with the code CHANGED, the plan has another version than the caller read.
+            UnavailableError: some node doesn't support plans; with the code CHANGED, the plan has another
+                version than the caller read.
         """
         if isinstance(call, PlanList):
             known = await read_plans(self._coordinator)
@@ -165,7 +166,10 @@ class PlanAdmin:
         return plan if result.succeeded else None
 
     async def _removals(self, known: PlanVersions) -> list[Delete]:
-        """Return the removals that make room for one more earlier version. The largest plans lose their oldest."""
+        """Return the removals that make room for one more earlier version.
+
+        The largest plans lose their oldest.
+        """
         earlier = known.earlier()
         sizes = Counter[str]()
         for (code, _), item in earlier.items():
@@ -186,7 +190,8 @@ class PlanAdmin:
         unused = [(code, version) for code, version in earlier if version not in counts.get(code, {})]
         if excess > len(unused):
             raise _invalid(
-                f"{limits.PLAN_VERSIONS_MAX:,} earlier versions of plans have subscribers: migrate some of them first"
+                f"{limits.PLAN_VERSIONS_MAX:,} earlier versions of plans have subscribers: migrate some of "
+                "them first"
             )
         removals: list[Delete] = []
         for key in sorted(unused, key=lambda key: -sizes[key[0]])[:_REMOVED_MAX]:
@@ -200,7 +205,8 @@ class PlanAdmin:
             raise changed(f"the plan {plan.code!r}", "was changed by another administrator")
         if count := sum((await self._subscribers()).get(plan.code, {}).values()):
             raise InvalidRequestError(
-                f"the plan {plan.code!r} has subscribers ({count:,}): cancel their subscriptions, or subscribe them to another plan",
+                f"the plan {plan.code!r} has subscribers ({count:,}): cancel their subscriptions, or "
+                "subscribe them to another plan",
                 code=ErrorCode.INVALID_SCHEMA,
             )
 

@@ -35,13 +35,15 @@ async def draft_record(coordinator: Coordinator, step: WhatIfStep) -> PlanRecord
     if known.current(step.instead_of) is None and step.instead_of == plan.code:
         if not plan.default:
             raise InvalidRequestError(
-                f"the new plan {plan.code!r} has no accounts yet: name in instead_of the plan whose accounts would get it"
+                f"the new plan {plan.code!r} has no accounts yet: name in instead_of the plan whose accounts "
+                "would get it"
             )
     else:
         replaced = known.find(step.instead_of, None).plan
         if replaced.kind != plan.kind:
             raise InvalidRequestError(
-                f"a plan of the kind {plan.kind!r} can't replace {replaced.code!r}, which is of the kind {replaced.kind!r}"
+                f"a plan of the kind {plan.kind!r} can't replace {replaced.code!r}, which is of the kind "
+                f"{replaced.kind!r}"
             )
         if replaced.default and replaced.code != plan.code and step.versions is None:
             check_plan(replace(plan, default=True, term="month"))

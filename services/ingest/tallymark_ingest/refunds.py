@@ -1,4 +1,7 @@
-"""Refunds a take for the client that has its secret (ADR 41). A refund is usage, so the audit log has an entry only of its recounts."""
+"""Refunds a take for the client that has its secret (ADR 41).
+
+A refund is usage, so the audit log has an entry only of its recounts.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Moves the horizons of retention for the whole cluster, and says what holds them back (ADR 52).
 
-A bill may have the usage of accounts in other partitions, so no leader can decide alone. Horizons move in two steps, a day
-apart: the announcement seals the old months, and the deletion follows once nothing needs them. Every gateway does this each
-hour. A repeated step changes nothing.
+A bill may have the usage of accounts in other partitions, so no leader can decide alone. Horizons move in two
+steps, a day apart: the announcement seals the old months, and the deletion follows once nothing needs them.
+Every gateway does this each hour. A repeated step changes nothing.
 """
 
 from __future__ import annotations
@@ -168,7 +168,10 @@ class RetentionKeeper:
     # ------------------------------------------------------------ moving the horizons
 
     async def step(self) -> int:
-        """Delete what was announced a day ago, or announce the next horizons. Return when the next step is due."""
+        """Delete what was announced a day ago, or announce the next horizons.
+
+        Return when the next step is due.
+        """
         stores = await self._stores()
         if stores is None or not (self._may_have_announced or any(longest(stores.values()))):
             return TIME_END_NS
@@ -288,7 +291,8 @@ class RetentionKeeper:
         """Check that a version of a load may count from now on; for "" the newest version, and for None no version.
 
         Raises:
-            InvalidRequestError: that version, or the one that counts now, has events that retention has sealed.
+            InvalidRequestError: that version, or the one that counts now, has events that retention has
+                sealed.
         """
         if await self._stores() is None:
             return

@@ -100,7 +100,8 @@ class SealedLoads:
                 problem = f"has events before {rfc3339(found[1])}"
         elif info.state == LoadState.APPLIED and await self._sealed_usage(client, metric, info.code):
             raise InvalidRequestError(
-                f"the load {name!r} of {code!r} can't be replaced by a version without events, because its events in sealed "
+                f"the load {name!r} of {code!r} can't be replaced by a version without events, because its "
+                "events in sealed "
                 "periods stay. Adjust them by a correction, or revert the load for the open periods"
             )
         elif any(
@@ -110,7 +111,8 @@ class SealedLoads:
             problem = "has only rejected events"
         if problem:
             raise InvalidRequestError(
-                f"the load {name!r} of {code!r} {problem}, in sealed periods, whose totals no load changes. Load the rows of "
+                f"the load {name!r} of {code!r} {problem}, in sealed periods, whose totals no load changes. "
+                "Load the rows of "
                 "open periods alone (--replace), and send the other usage with a time in an open period"
             )
 

@@ -1,9 +1,10 @@
 """The gateway's I/O shell: connects the core to callers and leaders, and serves the gateway's calls.
 
-The flow of an event: `on_frames` passes all chunks of one read to the core. Then `_run` ticks the core, and sends the appends
-and receipts that the core produced. `_run` is called at once while nothing is in flight, so a single caller never waits.
-Otherwise it is called in the next event loop iteration, so that chunks from other connections join the batch. A leader's
-response arrives through `on_appended`. No request has its own task or future, and one timer serves all deadlines.
+The flow of an event: `on_frames` passes all chunks of one read to the core. Then `_run` ticks the core, and
+sends the appends and receipts that the core produced. `_run` is called at once while nothing is in flight, so
+a single caller never waits. Otherwise it is called in the next event loop iteration, so that chunks from
+other connections join the batch. A leader's response arrives through `on_appended`. No request has its own
+task or future, and one timer serves all deadlines.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ from tallymark_runtime.stores.connections import StoreConnections
 from tallymark_runtime.system.clock import Clock
 
 _KEY: Final = CallerKind.KEY
-# Charged to a caller for each event of a large read. A store in this process takes that time in later iterations of the loop.
+# Charged to a caller for each event of a large read. A store in this process takes that time in later
+# iterations of the loop.
 _EVENT_S: Final = 2e-6
 _CHARGED_EVENTS_MIN: Final = 16_384
 # By the type of a caller's frame that of its appends.
@@ -141,7 +143,8 @@ class GatewayServer(HandlerBase):
         self._is_scheduled = False
         self._turn_ns = 0  # the time as this turn knows it; 0 outside of one
         self._is_paused = False
-        # Keys that aren't read from, because they have too much in flight; each with the rest of its last read.
+        # Keys that aren't read from, because they have too much in flight; each with the rest of its last
+        # read.
         self._suspended: dict[CallerId, tuple[ServerConnection, list[Frame]]] = {}
         self._much_bytes = (
             config.core.pending_bytes_max // 2
@@ -403,7 +406,8 @@ class GatewayServer(HandlerBase):
             return UnavailableError(f"partition {partition} has no leader")
         append.target = address
         return UnavailableError(
-            f"partition {partition} has its leader at {address!r:.60}, to which the gateway has no connection",
+            f"partition {partition} has its leader at {address!r:.60}, to which the gateway has no "
+            "connection",
             code=ErrorCode.CLOSED,
         )
 
@@ -547,8 +551,8 @@ class _Attempt:
 def _as_wire(error: TallymarkError) -> WireError:
     """Make the error that the core takes of an append's failure.
 
-    A connection that ended says nothing about the append, which may be sent again. Bytes from a leader that make no
-    sense are no verdict of MALFORMED about the append.
+    A connection that ended says nothing about the append, which may be sent again. Bytes from a leader that
+    make no sense are no verdict of MALFORMED about the append.
     """
     if isinstance(error, RemoteProtocolError):
         return WireError(int(ErrorCode.CLOSED), True, f"a leader broke the protocol: {error.message}")

@@ -1,7 +1,8 @@
 """Makes shares: reservations whose size the gateway chooses, and from which a client answers takes itself (ADR 39).
 
-The gateway reads the account's balances from its leader, and reserves the share as any client would. The leader checks the
-reservation against the end of its log, so a balance that has changed meanwhile can only lead to a refusal.
+The gateway reads the account's balances from its leader, and reserves the share as any client would. The
+leader checks the reservation against the end of its log, so a balance that has changed meanwhile can only
+lead to a refusal.
 """
 
 from __future__ import annotations
@@ -109,7 +110,8 @@ class ShareCalls:
             call.covered is not None and grants_metric(feature) not in call.covered
         ):
             raise NotAllowedError(
-                "a share is a reservation: a key that is bound to metrics needs tallymark.grants.FEATURE among them"
+                "a share is a reservation: a key that is bound to metrics needs tallymark.grants.FEATURE "
+                "among them"
             )
 
         try:

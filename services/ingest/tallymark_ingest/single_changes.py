@@ -69,7 +69,10 @@ class SingleChanges:
         return found
 
     async def void(self, call: EventFind | EventVoid, actor: Actor) -> VoidResult:
-        """Find, void or amend an event. The answer names only the second metrics that the caller's key covers."""
+        """Find, void or amend an event.
+
+        The answer names only the second metrics that the caller's key covers.
+        """
         account, code = check_account_id(call.event.account_id), call.event.metric_code
         check_metric_code(code)
         asked = StoreVoid(partition_of(account, self._partition_count), call)
@@ -79,7 +82,10 @@ class SingleChanges:
         return found if actor.is_operation else covered_result(found, actor.grants.metrics)
 
     async def void_unaudited(self, call: EventVoid) -> VoidResult | None:
-        """Void an event without an entry in the audit log; return None if there is no such event. The result may name recounts."""
+        """Void an event without an entry in the audit log; return None if there is no such event.
+
+        The result may name recounts.
+        """
         account, code = call.event.account_id, call.event.metric_code
         check_metric_code(code)
         _check_changeable(code)
@@ -122,7 +128,8 @@ class SingleChanges:
             if error.code != ErrorCode.MALFORMED:
                 raise
             raise OlderReleaseError(
-                f"the leader of partition {question.partition} runs a release that can't make this change: finish the upgrade"
+                f"the leader of partition {question.partition} runs a release that can't make this change: "
+                "finish the upgrade"
             ) from error
 
 

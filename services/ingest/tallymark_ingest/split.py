@@ -1,12 +1,12 @@
 """Splits chunks by partition, and merges the chunks of many callers into one payload per partition.
 
-A malformed chunk is skipped entirely. No event is validated or dropped, and the events of a chunk keep their order within each
-partition. The split is a pure function of the chunk's bytes and the partition count: a retried chunk is split into the same
-parts, under the same identity.
+A malformed chunk is skipped entirely. No event is validated or dropped, and the events of a chunk keep their
+order within each partition. The split is a pure function of the chunk's bytes and the partition count: a
+retried chunk is split into the same parts, under the same identity.
 
-One call takes as many chunks as fit within BATCH_EVENTS_MAX, BATCH_BYTES_MAX, BATCH_METRICS_MAX and APPEND_CHUNKS_MAX;
-`sizes_of` reads these sizes from a chunk's header. A payload therefore always fits into an APPEND frame, and its metric index
-into 16 bits. A single chunk always fits.
+One call takes as many chunks as fit within BATCH_EVENTS_MAX, BATCH_BYTES_MAX, BATCH_METRICS_MAX and
+APPEND_CHUNKS_MAX; `sizes_of` reads these sizes from a chunk's header. A payload therefore always fits into an
+APPEND frame, and its metric index into 16 bits. A single chunk always fits.
 """
 
 from __future__ import annotations
@@ -121,7 +121,8 @@ def sizes_of(body: bytes) -> tuple[int, int, int]:
     The rest of its header, and its content, are checked when it is split.
 
     Raises:
-        RemoteProtocolError: the bytes can't be a chunk, or they have changed on their way. MALFORMED, TOO_LARGE.
+        RemoteProtocolError: the bytes can't be a chunk, or they have changed on their way. MALFORMED,
+            TOO_LARGE.
     """
     size = len(body)
     if size > limits.REQUEST_BYTES_MAX:
@@ -142,15 +143,16 @@ class Splitter:
 
     Args:
         partition_count: of the cluster.
-        seed: 63 bits that callers don't know, so that none can send property sets whose hashes collide. It has no
-            influence on the result.
+        seed: 63 bits that callers don't know, so that none can send property sets whose hashes collide. It
+            has no influence on the result.
     """
 
     def __init__(self, partition_count: int, seed: int = 0) -> None:
         assert 1 <= partition_count <= PARTITIONS_MAX
         self._partition_count = partition_count
         self._seed = seed
-        # A few chunks are split in memory that is kept, and that Python reads without numpy: most calls have one event.
+        # A few chunks are split in memory that is kept, and that Python reads without numpy: most calls have
+        # one event.
         room = _SplitMemory(_FEW_BYTES_MAX, _FEW_EVENTS_MAX, _FEW_EVENTS_MAX, partition_count)
         self._native = core.structures["splitter"](
             partition_count=partition_count,
@@ -187,7 +189,10 @@ class Splitter:
 
 
 def _read(facts: list[int], count: int, part: Parts, out: Any, copied_bytes_max: int) -> Split:
-    """Return the core's result of a split of `count` chunks. Payloads above `copied_bytes_max` are views of `out`, and the others are copies."""
+    """Return the core's result of a split of `count` chunks.
+
+    Payloads above `copied_bytes_max` are views of `out`, and the others are copies.
+    """
     at = 2 * count + 2
     payload_count = facts[at - 1]
     chunks_at = at + 5 * payload_count
@@ -217,7 +222,10 @@ def _bounds_of(bodies: list[bytes]) -> bytes:
 
 
 class _SplitMemory:
-    """The memory that a split writes to: `tm_split_chunks` in the core says what. Memory that nothing touches costs nothing."""
+    """The memory that a split writes to: `tm_split_chunks` in the core says what.
+
+    Memory that nothing touches costs nothing.
+    """
 
     def __init__(self, size: int, events: int, chunk_count: int, partition_count: int) -> None:
         entries = min(chunk_count * partition_count, events)

@@ -107,7 +107,10 @@ class SubscriptionCalls:
         return record
 
     async def counts(self) -> dict[str, dict[int, int]]:
-        """Return by plan and version how many accounts are on it, or are scheduled to be. Raises UnavailableError."""
+        """Return by plan and version how many accounts are on it, or are scheduled to be.
+
+        Raises UnavailableError.
+        """
         asked = [
             StoreSubscriptions(partition, SubscriberCount()) for partition in range(self._partition_count)
         ]

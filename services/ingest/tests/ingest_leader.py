@@ -12,7 +12,10 @@ from .ingest_helpers import Decoded, Ev, decode_payload
 
 
 class Leader:
-    """The log of a partition. Account 666 is rejected, and all events of account 13 but the first are duplicates."""
+    """The log of a partition.
+
+    Account 666 is rejected, and all events of account 13 but the first are duplicates.
+    """
 
     def __init__(self, partition: int) -> None:
         self.partition = partition

@@ -10,7 +10,10 @@ from tallymark_protocol.messages import AccountList, AccountNumbers
 
 
 async def test_a_store_that_left_is_no_final_answer():
-    """The gateway closes its own connection to the store. Callers would take names, and their events, for refused."""
+    """The gateway closes its own connection to the store.
+
+    Callers would take names, and their events, for refused.
+    """
 
     async def closed(*_):
         raise UnavailableError("the client is closed", code=ErrorCode.CLOSED, retriable=False)

@@ -1,4 +1,6 @@
-"""Administration of the cluster: a change is written whole or not at all, and the status is that of the stores."""
+"""Administration of the cluster: a change is written whole or not at all, and the status is that of the
+stores.
+"""
 
 from __future__ import annotations
 
@@ -180,7 +182,10 @@ async def test_the_status_believes_the_leader_with_the_higher_epoch(cluster):
 
 
 async def test_the_status_names_stores_that_are_down_or_silent(cluster):
-    """An unregistered store is down, and a silent store has an error. A partition without a leader says so."""
+    """An unregistered store is down, and a silent store has an error.
+
+    A partition without a leader says so.
+    """
     for name in "ab":
         await cluster.add(name, f"z{name}")
     await cluster.place(2, 2)
@@ -462,7 +467,10 @@ async def test_a_gateway_answers_calls_of_the_command(cluster):
 
 
 async def test_a_restore_is_ended_at_all_partitions_with_a_leader(cluster):
-    """The answer names the other partitions with the reason. A later call ends their restore, also over gRPC."""
+    """The answer names the other partitions with the reason.
+
+    A later call ends their restore, also over gRPC.
+    """
     for name in "ab":
         await cluster.add(name)
     await cluster.place(3, 1)

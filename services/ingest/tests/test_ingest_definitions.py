@@ -1,4 +1,6 @@
-"""Metrics and features that are changed or deleted by calls which come late: they change only what their callers have read."""
+"""Metrics and features that are changed or deleted by calls which come late: they change only what their
+callers have read.
+"""
 
 from __future__ import annotations
 

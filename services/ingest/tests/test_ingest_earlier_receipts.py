@@ -27,7 +27,10 @@ AWAY = WireError(int(ErrorCode.NOT_LEADER), True, "away")
     failing=st.sets(st.integers(0, 7), max_size=2),
 )
 def test_the_sdk_learns_the_place_of_each_event(accounts, stored_before, conflicts, failing) -> None:
-    """Old partitions have stored their events at offset 50, or new ones do so at 500. A conflict repeats the event at offset 7."""
+    """Old partitions have stored their events at offset 50, or new ones do so at 500.
+
+    A conflict repeats the event at offset 7.
+    """
     (chunk,) = encode_events([Event(account, "m") for account in accounts], 1, 1, 0).chunks
     homes = np.array([partition_of(account, 8) for account in accounts])
     state = ChunkState(chunk.body)

@@ -34,7 +34,10 @@ async def wait_until(condition):
 @pytest.mark.ci
 @pytest.mark.parametrize("how", ["hangs", "is killed", "loses its answers", "resigns"])
 async def test_each_event_is_stored_once_while_its_leader_changes(cluster, how):
-    """Hundreds of chunks are in flight when all partitions move. Each receipt names the places of its events."""
+    """Hundreds of chunks are in flight when all partitions move.
+
+    Each receipt names the places of its events.
+    """
     await cluster.start()
     old, new = cluster.stores
     await cluster.lead(old, *range(P))
@@ -79,7 +82,8 @@ async def test_a_store_that_hangs_delays_only_its_own_partitions(cluster):
     hung, fine = cluster.stores
     await cluster.lead(hung, 0)
     await cluster.lead(fine, 1, 2, 3)
-    # Coalescing has no time limit here: a request that waits for a batch of the hung store would never return.
+    # Coalescing has no time limit here: a request that waits for a batch of the hung store would never
+    # return.
     gateway = await cluster.gateway(coalesce_ns_max=10**12, patience_ns=50_000_000)
     client, other = await cluster.client(gateway), await cluster.client(gateway)
     hung.is_hung = True
@@ -100,7 +104,10 @@ async def test_a_store_that_hangs_delays_only_its_own_partitions(cluster):
 
 
 async def test_events_wait_for_a_leader(cluster):
-    """The partition has no leader for a while. The events go to the next leader as soon as it is connected."""
+    """The partition has no leader for a while.
+
+    The events go to the next leader as soon as it is connected.
+    """
     await cluster.start(stores=1)
     (store,) = cluster.stores
     gateway = await cluster.gateway()

@@ -112,7 +112,9 @@ def test_requests_wait_while_batches_are_under_way_but_not_for_long():
 
 
 def test_takes_pass_appends_that_the_leader_holds_up():
-    """A take waits neither for company nor in a queue because of other appends, but does because of other takes."""
+    """A take waits neither for company nor in a queue because of other appends, but does because of other
+    takes.
+    """
     gateway, leaders = _gateway(appends_in_flight_max=1, coalesce_ns_max=2 * MS), _leaders()
 
     def send(number, now, kind):
@@ -215,7 +217,9 @@ def test_a_batch_of_many_partitions_is_full_later(spread, waits):
 
 
 def _after_a_batch_of_three_callers(**options):
-    """Return a gateway that has answered a batch over all partitions at time 0, and a function that sends one more request."""
+    """Return a gateway that has answered a batch over all partitions at time 0, and a function that sends one
+    more request.
+    """
     gateway = _gateway(linger_ns_per_partition=MS, **options)
     chunk = [Ev(account=_account(partition)) for partition in range(P)]
     for number in range(3):
@@ -308,7 +312,9 @@ def test_events_that_stand_together_are_of_one_account():
 
 
 def test_outcomes_carry_the_callers_indexes():
-    """The receipt names rejected events and duplicates by their index in a chunk that went to every partition."""
+    """The receipt names rejected events and duplicates by their index in a chunk that went to every
+    partition.
+    """
     gateway, leaders = _gateway(), _leaders()
     accounts = [5, 666, 13, 7, 666, 8, 13, 9, 10, 13]
     gateway.ingest("c", 1, encode_chunk([Ev(account=a) for a in accounts]), 0, 0)
@@ -509,7 +515,9 @@ def test_memory_is_bounded_and_requests_above_the_bound_are_refused():
 
 
 def test_one_key_takes_half_of_the_memory_at_most():
-    """At a quarter the gateway asks for a pause of that key alone, and the key's memory is given back in the end."""
+    """At a quarter the gateway asks for a pause of that key alone, and the key's memory is given back in the
+    end.
+    """
     gateway, leaders = _gateway(pending_bytes_max=64 * 1024), _leaders()
     chunk = encode_chunk([Ev(account=_account(0)) for _ in range(10)], plain=True)
     pauses_at = None
@@ -760,7 +768,10 @@ def test_batches_that_are_out_for_long_delay_no_request():
 
 @pytest.mark.parametrize("seed", range(12))
 def test_random_faults_lose_and_double_no_event(seed):
-    """The simulation has random chunks, losses, refusals, delays and retries. Each request gets one answer."""
+    """The simulation has random chunks, losses, refusals, delays and retries.
+
+    Each request gets one answer.
+    """
     rng = random.Random(seed)
     gateway = Gateway(
         P,

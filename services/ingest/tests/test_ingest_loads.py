@@ -1,4 +1,6 @@
-"""Versions of a load: every order of the calls about two of them, late calls, and what early releases say and have stored."""
+"""Versions of a load: every order of the calls about two of them, late calls, and what early releases say and
+have stored.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +129,9 @@ class Model:
 
 @pytest.mark.ci
 async def test_every_order_of_calls_about_two_versions():
-    """A state is all that the next call depends on, so each call in each state that can be reached is each order of calls."""
+    """A state is all that the next call depends on, so each call in each state that can be reached is each
+    order of calls.
+    """
     calls = [(name, number) for name in CALLS for number in (1, 2)]
     calls += [("apply", None), ("revert", None), ("discard", None)]
     ways = {(): []}  # by state the calls that lead to it
@@ -157,7 +161,10 @@ async def test_every_order_of_calls_about_two_versions():
     ],
 )
 async def test_a_call_that_comes_late_undoes_nothing(known, since, late):
-    """Its caller has given up, and has applied and reverted the load since. The call names the load as the caller knew it."""
+    """Its caller has given up, and has applied and reverted the load since.
+
+    The call names the load as the caller knew it.
+    """
     loads = await Loads().start()
     for name in ("begin", "complete", *known):
         assert await loads.do(name, 1) == "done"
@@ -189,7 +196,10 @@ def of_early_client(*fields):
 
 
 async def test_calls_of_early_clients_mean_what_they_did():
-    """They begin a version that is complete at once, and apply the newest one. An incomplete version is none of theirs."""
+    """They begin a version that is complete at once, and apply the newest one.
+
+    An incomplete version is none of theirs.
+    """
     loads = await Loads().start()
     first = await loads.call(of_early_client("load_create", "cost", "aws"))
     assert await loads.call(of_early_client("load_create", "cost", "aws", False)) == first
@@ -221,7 +231,10 @@ class EarlyLoad(msgspec.Struct, frozen=True):
 
 
 async def test_a_gateway_of_an_early_release_loses_nothing_that_counts():
-    """It writes a load anew without the versions that it doesn't know. The newest complete one is left, and the one that counts."""
+    """It writes a load anew without the versions that it doesn't know.
+
+    The newest complete one is left, and the one that counts.
+    """
     loads = await Loads().start()
     for name, number in (
         ("begin", 1),

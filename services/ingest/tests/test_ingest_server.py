@@ -124,7 +124,8 @@ class Cluster:
             partition_count=P,
             query=["q:1"],
             core=GatewayConfig(**core),
-            # The store is on the gateway's loop: a busy machine that halts both for seconds must not end their connection.
+            # The store is on the gateway's loop: a busy machine that halts both for seconds must not end
+            # their connection.
             peer=msgspec.structs.replace(POOL_OPTIONS, silence_max_s=60.0),
         )
         self.gateway = await serve(config, self.coordinator, RealClock(), random.Random(1))
@@ -462,7 +463,9 @@ async def test_concurrent_updates_of_a_metric_overwrite_nothing(cluster):
 
 
 async def test_a_repeated_change_of_a_metric_waits_for_other_gateways_changes(cluster):
-    """The gateway changes nothing, but its next events are judged by the metric that another gateway has written."""
+    """The gateway changes nothing, but its next events are judged by the metric that another gateway has
+    written.
+    """
     await cluster.start()
     client = await cluster.client()
     other = MetricsAdmin(cluster.coordinator)

@@ -93,7 +93,10 @@ _chunk = st.tuples(
 @settings(max_examples=100, deadline=None)
 @given(st.lists(_chunk, min_size=1, max_size=6), st.sampled_from([1, 2, 3, 4, 12]), st.data())
 def test_payloads_hold_exactly_the_chunks_events(chunks, partition_count, data):
-    """The test compares events, order, identities, encodings and tables. Damaged chunks are left out alone."""
+    """The test compares events, order, identities, encodings and tables.
+
+    Damaged chunks are left out alone.
+    """
     bodies, bad = [], set()
     for number, (events, plain, dedup_sets, producer) in enumerate(chunks):
         body = encode_chunk(
@@ -217,7 +220,9 @@ def _random_event(rng):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_few_chunks_are_split_like_many(seed, monkeypatch):
-    """Also where bytes were changed, cut or added, and where payloads repeat more than there is room for at first."""
+    """Also where bytes were changed, cut or added, and where payloads repeat more than there is room for at
+    first.
+    """
     rng = random.Random(seed)
     splitter = Splitter(7, seed=5)
     refused = 0

@@ -53,7 +53,10 @@ def test_accepted_chunks_events_and_bytes_are_counted(gateway):
 
 
 def test_outcomes_are_counted_by_reason(gateway):
-    """Duplicates, conflicts and rejections have their reason. All other events of the receipt count as stored."""
+    """Duplicates, conflicts and rejections have their reason.
+
+    All other events of the receipt count as stored.
+    """
     gateway.ingest("c", 1, _chunk(0, 0, 0, 0, 0), 0, 0)
     gateway.tick(0)
     (append,) = gateway.take_appends()

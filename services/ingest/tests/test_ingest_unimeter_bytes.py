@@ -1,4 +1,6 @@
-"""Reading and writing Unimeter's bytes, with bytes made from the protocol's description, and with damaged ones."""
+"""Reading and writing Unimeter's bytes, with bytes made from the protocol's description, and with damaged
+ones.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,8 @@ def request(kind, payload=b"", request_id=1, *, length=None):
     return struct.pack("<IBBHII", 0xC0FFEE01, 1, kind, 0xFFFF, size, request_id) + payload
 
 
-# --- texts and requests --------------------------------------------------------------------------------------
+# --- texts and requests
+# --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -97,7 +100,8 @@ def test_what_is_no_request_ends_the_connection():
         requests.next()
 
 
-# --- events --------------------------------------------------------------------------------------------------
+# --- events
+# --------------------------------------------------------------------------------------------------
 
 _CODES = st.sampled_from(["a", "b", "c"])
 _SETS = st.lists(st.tuples(st.sampled_from("xyz"), st.sampled_from("pq")), max_size=14)
@@ -137,7 +141,9 @@ def payload_of(rows):
 @settings(max_examples=200, deadline=None)
 @given(_EVENTS, st.randoms(use_true_random=False))
 def test_columns_have_each_event_once(rows, rng):
-    """Events with a time have ids: different ones within a request, the same ones in a repeat, whatever stands beside them."""
+    """Events with a time have ids: different ones within a request, the same ones in a repeat, whatever
+    stands beside them.
+    """
     found = list(flat(batches_of(payload_of(rows))))
     wanted = [(code, who, at, value, tuple(sorted(dict(own).items()))) for code, who, at, value, own in rows]
     assert Counter(said for said, _ in found) == Counter(wanted)
@@ -190,7 +196,8 @@ def test_ingest_requests_that_contradict_themselves_are_refused(payload, message
         batches_of(payload)
 
 
-# --- metrics -------------------------------------------------------------------------------------------------
+# --- metrics
+# -------------------------------------------------------------------------------------------------
 
 
 def test_a_metric_is_read_whole():
@@ -250,7 +257,8 @@ def test_a_put_cannot_change_how_a_metric_counts(change, message):
         schemas.merged(old, schemas.put_of(change))
 
 
-# --- anything ------------------------------------------------------------------------------------------------
+# --- anything
+# ------------------------------------------------------------------------------------------------
 
 _READERS = [
     batches_of,

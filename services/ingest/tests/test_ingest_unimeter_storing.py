@@ -53,7 +53,9 @@ async def give_up_after(gateway, seconds):
 
 @pytest.mark.parametrize("how", ["hangs", "loses its answers", "resigns"])
 async def test_events_that_may_be_stored_are_settled_before_the_answer(cluster, how, monkeypatch):
-    """The client can't repeat them safely, so the gateway goes on beyond a try's time, until another store leads."""
+    """The client can't repeat them safely, so the gateway goes on beyond a try's time, until another store
+    leads.
+    """
     old, new = cluster.stores
     tries = []
     again = ingestion._again

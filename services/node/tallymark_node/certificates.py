@@ -61,7 +61,8 @@ def make(folder: Path, hosts: Sequence[str], now: dt.datetime) -> list[Path]:
         raise InvalidRequestError(f"the certificate authority in {folder} can't be used: {error}") from None
     if not isinstance(signing, ec.EllipticCurvePrivateKey):
         raise InvalidRequestError(
-            f"the certificate authority's key in {folder} is not an elliptic-curve key, so this command can't use it"
+            f"the certificate authority's key in {folder} is not an elliptic-curve key, so this command "
+            "can't use it"
         )
     for text in hosts:
         node, _, listed = text.partition("=")

@@ -1,7 +1,7 @@
 """Loads a node's settings from defaults, a TOML file, environment variables and the command line; later sources win.
 
-Each setting is a field of `Settings`. Its environment variable is `TALLYMARK_` followed by the field's name in
-capitals. An unknown setting or a value of the wrong type raises an error that names the setting.
+Each setting is a field of `Settings`. Its environment variable is `TALLYMARK_` followed by the field's name
+in capitals. An unknown setting or a value of the wrong type raises an error that names the setting.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from tallymark_runtime.coordinator import Coordinator, factory
 
 ENV_PREFIX = "TALLYMARK_"
 ROLES = ("ingest", "store", "query", "alerts", "api")
-# Variables of the prefix that are no settings: of the command, the container image, the compose file, and an example.
+# Variables of the prefix that are no settings: of the command, the container image, the compose file, and an
+# example.
 OTHER_VARIABLES = frozenset(
     {
         "TALLYMARK_SERVER",
@@ -54,26 +55,27 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     advertise: str = ""
     # The `host:port` at which the API role reaches this node, if that differs from `advertise`.
     advertise_inside: str = ""
-    # For Python clients and commands outside the machine or container of `tallymark dev`: the alerts role listens on this
-    # port of `host`, and each process's query node on one of the next ports. Clients are told the host of `advertise`.
-    # 0: these roles listen on loopback.
+    # For Python clients and commands outside the machine or container of `tallymark dev`: the alerts role
+    # listens on this port of `host`, and each process's query node on one of the next ports. Clients are told
+    # the host of `advertise`. 0: these roles listen on loopback.
     roles_port: int = 0
     # The `host:port` of `/metrics`, `/healthz` and `/readyz`. Empty: off.
     telemetry: str = ""
     # The `host:port` of gRPC health checks and cluster administration. Empty: off.
     grpc: str = ""
-    # How long a busy server polls for the next request instead of sleeping, up to 10,000. Polling spends CPU for lower
-    # latency; 0 turns it off.
+    # How long a busy server polls for the next request instead of sleeping, up to 10,000. Polling spends CPU
+    # for lower latency; 0 turns it off.
     poll_us: int = 300
-    # How many processes `tallymark dev` runs: a number, or `auto` for one per core. Empty: as many as the data folder has
-    # stores.
+    # How many processes `tallymark dev` runs: a number, or `auto` for one per core. Empty: as many as the
+    # data folder has stores.
     processes: str = ""
-    # Gives a new data folder of `tallymark dev` a test clock that starts at this time: `now`, a date, or RFC 3339. The folder
-    # keeps the clock for ever.
+    # Gives a new data folder of `tallymark dev` a test clock that starts at this time: `now`, a date, or RFC
+    # 3339. The folder keeps the clock for ever.
     test_clock: str = ""
 
     # --- Cluster
-    # `etcd://host:port,…`. Without etcd: `embedded` in one store, and `tcp://host:port` of that store on all other nodes.
+    # `etcd://host:port,…`. Without etcd: `embedded` in one store, and `tcp://host:port` of that store on all
+    # other nodes.
     coordinator: str = "embedded"
     # The prefix of the cluster's keys in etcd, so that clusters can share one etcd.
     coordinator_prefix: str = factory.DEFAULT_PREFIX
@@ -101,7 +103,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     admin_key: str = ""
     # A file of such keys, which can be replaced while the node runs.
     admin_key_file: str = ""
-    # A file with the secret by which nodes recognise each other: at least 24 characters, the same on all nodes.
+    # A file with the secret by which nodes recognise each other: at least 24 characters, the same on all
+    # nodes.
     cluster_secret_file: str = ""
     # The file of this node's certificate chain. Empty: nothing is encrypted.
     tls_cert: str = ""
@@ -126,56 +129,62 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     log_bytes_max: int = 0
     # The longest time between checkpoints. They come sooner when the log has grown by a tenth of their size.
     checkpoint_interval_seconds: float = 3600.0
-    # The number of events after which a partition gets a checkpoint, or its number of cells in memory if that is more.
+    # The number of events after which a partition gets a checkpoint, or its number of cells in memory if that
+    # is more.
     checkpoint_events: int = 5_000_000
-    # `on` keeps raw events as Parquet files, and trims the log. With `off` the log grows for ever, or until the first
-    # erasure.
+    # `on` keeps raw events as Parquet files, and trims the log. With `off` the log grows for ever, or until
+    # the first erasure.
     archive: str = "on"
     # The number of new events after which a partition is archived.
     archive_events: int = 500_000
     # The time after which a partition is archived anyway.
     archive_interval_seconds: float = 300.0
-    # Remote storage for finished archive files: a folder, or a URL such as `s3://bucket/folder`. Empty: they stay in
-    # `data_dir`.
+    # Remote storage for finished archive files: a folder, or a URL such as `s3://bucket/folder`. Empty: they
+    # stay in `data_dir`.
     archive_url: str = ""
     # The size of the local cache of files at `archive_url`.
     archive_cache_bytes: int = 8 * 1024**3
-    # How much log may wait for archiving while the store is busy, at most a quarter of `log_bytes_max`. 0: archiving never
-    # waits.
+    # How much log may wait for archiving while the store is busy, at most a quarter of `log_bytes_max`. 0:
+    # archiving never waits.
     archive_lag_bytes_max: int = 2 * 1024**3
-    # How many closed months keep their daily totals, at least 3. Older days are [deleted](retention.md). 0: as many as
-    # `retain_months`.
+    # How many closed months keep their daily totals, at least 3. Older days are [deleted](retention.md). 0:
+    # as many as `retain_months`.
     retain_daily_months: int = 0
-    # How many closed months are kept, at least 13. Older totals, bills and raw events are [deleted](retention.md). 0: all.
+    # How many closed months are kept, at least 13. Older totals, bills and raw events are
+    # [deleted](retention.md). 0: all.
     retain_months: int = 0
 
     # --- Gateways
     # Close each bill this many days after its end. 0: only by hand.
     close_after_days: int = 0
-    # A folder or bucket that gets the numbers of erased accounts, so that a restore erases them again. Empty: no list.
+    # A folder or bucket that gets the numbers of erased accounts, so that a restore erases them again. Empty:
+    # no list.
     erasure_list: str = ""
     # How many bytes of requests a gateway holds before it applies back-pressure.
     pending_bytes_max: int = 64 * 1024 * 1024
     # The longest time that a request waits to be batched with others.
     coalesce_ms: float = 20.0
-    # The `host:port` that Unimeter's clients are told, at most 23 bytes. Empty: `advertise`, or the address that they
-    # connected to.
+    # The `host:port` that Unimeter's clients are told, at most 23 bytes. Empty: `advertise`, or the address
+    # that they connected to.
     unimeter_address: str = ""
-    # The format of lists for those clients: `bare` as Unimeter's Python client reads them, or `counted` as its server writes
-    # them.
+    # The format of lists for those clients: `bare` as Unimeter's Python client reads them, or `counted` as
+    # its server writes them.
     unimeter_lists: str = "bare"
 
     # --- API
-    # The HTTP port of `tallymark dev`, which takes a free one if this is in use. The role `api` listens on `port`.
+    # The HTTP port of `tallymark dev`, which takes a free one if this is in use. The role `api` listens on
+    # `port`.
     api_port: int = 7080
-    # The host names that requests may use, separated by commas. `localhost` and IP addresses are always allowed.
+    # The host names that requests may use, separated by commas. `localhost` and IP addresses are always
+    # allowed.
     api_hosts: str = ""
-    # Sites that may show the customer page in an iframe, such as `https://app.example.com`, separated by commas.
+    # Sites that may show the customer page in an iframe, such as `https://app.example.com`, separated by
+    # commas.
     api_frames: str = ""
     # Sites whose pages may read with customer tokens, in the same form.
     api_origins: str = ""
-    # The folder in which the takes of proxies wait. `tallymark dev` uses `api-outbox` in `data_dir`. Without a folder, the role `api`
-    # has the cluster decide each take.
+    # The folder in which the takes of proxies wait. `tallymark dev` uses `api-outbox` in `data_dir`. Without
+    # a folder, the role `api` has the cluster decide each take.
     api_outbox: str = ""
     # The colour of the bars on the customer page, such as `#0b57d0`.
     api_brand_color: str = ""
@@ -183,14 +192,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     api_brand_logo: str = ""
 
     # --- Stripe
-    # A Stripe key that may read events, subscriptions, Checkout Sessions, payment intents, charges and refunds. With it,
-    # the role `api` keeps plans and credit packs equal to Stripe's. Empty: off.
+    # A Stripe key that may read events, subscriptions, Checkout Sessions, payment intents, charges and
+    # refunds. With it, the role `api` keeps plans and credit packs equal to Stripe's. Empty: off.
     stripe_key: str = ""
     # The signing secret of the Stripe webhook that points at `/v1/stripe/webhook`.
     stripe_webhook_secret: str = ""
-    # While Stripe retries a failed payment, `keep` leaves the account on its plan, and `end` pauses the plan until it is paid.
+    # While Stripe retries a failed payment, `keep` leaves the account on its plan, and `end` pauses the plan
+    # until it is paid.
     stripe_past_due: str = "keep"
-    # The time between two comparisons of all customers. 0: as often as 600 reads a month allow, and at least weekly.
+    # The time between two comparisons of all customers. 0: as often as 600 reads a month allow, and at least
+    # weekly.
     stripe_compare_interval_s: float = 0.0
     # The address of Stripe's API, or of `tallymark subscriptions stripe-stand-in`.
     stripe_url: str = "https://api.stripe.com"
@@ -314,7 +325,10 @@ def _given_values(
 
 
 def _with_defaults(values: Mapping[str, Any]) -> Settings:
-    """Return the settings for the given values. Raises InvalidRequestError for a value of the wrong kind or out of bounds."""
+    """Return the settings for the given values.
+
+    Raises InvalidRequestError for a value of the wrong kind or out of bounds.
+    """
     if factory.is_etcd(str(values.get("coordinator"))):
         values = {"replication_factor": CLUSTER_REPLICATION_FACTOR, **values}
     try:
@@ -405,7 +419,8 @@ def _check_texts(settings: Settings) -> None:
     # Without the slash, a cluster's prefix could be the beginning of another cluster's.
     if not prefix.endswith("/") or len(prefix.encode()) > _NAME_BYTES_MAX:
         raise InvalidRequestError(
-            f'coordinator_prefix must be text of at most {_NAME_BYTES_MAX} bytes that ends with "/", not {prefix!r}'
+            f'coordinator_prefix must be text of at most {_NAME_BYTES_MAX} bytes that ends with "/", not '
+            f"{prefix!r}"
         )
     if len(settings.zone.encode()) > _NAME_BYTES_MAX:
         raise InvalidRequestError(f"zone must be text of at most {_NAME_BYTES_MAX} bytes")

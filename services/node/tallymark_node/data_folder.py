@@ -45,7 +45,10 @@ def _highest(names: Iterable[str]) -> int:
 
 
 def missing_stores(data_dir: Path) -> list[Path]:
-    """Return the folders that a data directory of several stores has lost. An empty folder, such as a mount point, is lost too."""
+    """Return the folders that a data directory of several stores has lost.
+
+    An empty folder, such as a mount point, is lost too.
+    """
     count = _noted_count(data_dir)  # a start that was cut off may have made only some of its new folders
     folders = (store_folder(data_dir, number) for number in range(1, count + 1))
     return [folder for folder in folders if count > 1 and not holds_store(folder)]

@@ -1,7 +1,7 @@
 """Runs all roles in one process, either with an embedded coordinator or as a worker of `processes`.
 
-The roles run the same code as on separate machines. They listen on loopback, but call each other without sockets, which
-cuts the latency of a single call by a tenth.
+The roles run the same code as on separate machines. They listen on loopback, but call each other without
+sockets, which cuts the latency of a single call by a tenth.
 """
 
 from __future__ import annotations
@@ -116,7 +116,8 @@ def check_replication(settings: Settings, processes: int) -> None:
     is_new = not holds_store(store_folder(Path(settings.data_dir), 1))
     if is_new and settings.replication_factor > processes:
         raise InvalidRequestError(
-            f"replication_factor is {settings.replication_factor}, but `tallymark dev` runs one store in each "
+            f"replication_factor is {settings.replication_factor}, but `tallymark dev` runs one store in "
+            "each "
             f"process, {processes} in all: remove the setting, or start a cluster with `tallymark run`"
         )
 

@@ -29,7 +29,8 @@ async def open_clock(
     """Return the data's test clock, or else the machine's clock.
 
     Raises:
-        InvalidRequestError: the settings ask for a test clock that the data doesn't have, or don't suit a test clock.
+        InvalidRequestError: the settings ask for a test clock that the data doesn't have, or don't suit a
+            test clock.
     """
     wanted = settings.test_clock
     start_ns = None if wanted in {"", "now"} else clock_ns(wanted)
@@ -42,13 +43,15 @@ async def open_clock(
     if record is None:
         if wanted:
             raise InvalidRequestError(
-                f"the data in {settings.data_dir} was created without a test clock, and can't get one: choose a new "
+                f"the data in {settings.data_dir} was created without a test clock, and can't get one: "
+                "choose a new "
                 "folder with --data-dir"
             )
         return machine
     if start_ns not in {None, record.start_ns}:
         raise InvalidRequestError(
-            f"the test clock of {settings.data_dir} has started at {rfc3339(record.start_ns)}, and can't start again: "
+            f"the test clock of {settings.data_dir} has started at {rfc3339(record.start_ns)}, and can't "
+            "start again: "
             "omit the time, or choose a new folder with --data-dir"
         )
     clock = TestClock(machine, record.offset_ns)
@@ -78,7 +81,8 @@ async def do_due_work(
     await due_work.catch_up(parts)
     await gateway.moved_credits.catch_up()
     await asyncio.wait_for(bills.review(), WAIT_S)
-    # A closing on other days would find only bills that a backdated change has made: the last stop takes those.
+    # A closing on other days would find only bills that a backdated change has made: the last stop takes
+    # those.
     if stop.is_last or next_closing_ns() <= clock.now_ns():
         await bills.close_due_bills()
     return min(

@@ -1,7 +1,7 @@
 """A process's gRPC endpoint (the setting `grpc`): health checks, and on a gateway also cluster administration.
 
-The endpoint starts after the roles and reports whether they are ready. At shutdown it reports "not serving" first, so
-that load balancers redirect requests in time.
+The endpoint starts after the roles and reports whether they are ready. At shutdown it reports "not serving"
+first, so that load balancers redirect requests in time.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ async def grpc_served(
 
 
 def _check(guard: Guard, authorization: str) -> None:
-    """Refuse a caller that may not administer the cluster by the protocol's calls either. Raises TallymarkError."""
+    """Refuse a caller that may not administer the cluster by the protocol's calls either.
+
+    Raises TallymarkError.
+    """
     if guard.access is not None:
         caller = guard.access.identify(authorization.removeprefix("Bearer ").strip())
         guard.access.check(caller, ClusterStatus())

@@ -1,8 +1,8 @@
 """The container health check: `python -m tallymark_node.health`.
 
-It requests `/readyz` from the role's telemetry endpoint and prints the response. It runs every few seconds on every
-node, so it imports almost nothing. Exit status: 0 the role is ready; 1 the role isn't ready; 2 no address was given; 3
-no response.
+It requests `/readyz` from the role's telemetry endpoint and prints the response. It runs every few seconds on
+every node, so it imports almost nothing. Exit status: 0 the role is ready; 1 the role isn't ready; 2 no
+address was given; 3 no response.
 """
 
 from __future__ import annotations

@@ -70,7 +70,10 @@ class _OwnPosition(io.RawIOBase):
 
 
 class Pipe(SourceFile):
-    """A pipe or a terminal. Its rows can be read once, and those that are there are given out while it pauses."""
+    """A pipe or a terminal.
+
+    Its rows can be read once, and those that are there are given out while it pauses.
+    """
 
     is_live = True
 

@@ -1,4 +1,7 @@
-"""Makes the command's data UTF-8 in any locale. Only a terminal with an encoding of its own keeps that encoding."""
+"""Makes the command's data UTF-8 in any locale.
+
+Only a terminal with an encoding of its own keeps that encoding.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ import sys
 
 
 def use_utf8() -> None:
-    """Set the encoding of the standard streams and of the arguments. Call this first: it may restart the process."""
+    """Set the encoding of the standard streams and of the arguments.
+
+    Call this first: it may restart the process.
+    """
     if _is_ascii(sys.getfilesystemencoding()) and not all(map(str.isascii, sys.orig_argv[1:])):
         # An argument may be an account or a path, and only Python's UTF-8 mode decodes both.
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606

@@ -13,7 +13,8 @@ from tallymark_node.locale_encoding import use_utf8
 def _without_server(error: ModuleNotFoundError) -> str:
     """Return the error for an installation of the SDK alone, which has the command and lacks its packages."""
     return (
-        f"error: the tallymark command needs the server package, but the module {error.name} is missing: run pip "
+        f"error: the tallymark command needs the server package, but the module {error.name} is missing: run "
+        "pip "
         "install '.[server]' in Tallymark's repository"
     )
 

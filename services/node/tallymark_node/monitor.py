@@ -1,13 +1,14 @@
 """A process's telemetry, readiness and liveness, served at the address in the setting `telemetry`.
 
-The endpoint starts before the roles and stops after them, so that a slow startup or shutdown can be observed. Without
-the setting no telemetry is collected, but readiness is still tracked for gRPC health checks.
+The endpoint starts before the roles and stops after them, so that a slow startup or shutdown can be observed.
+Without the setting no telemetry is collected, but readiness is still tracked for gRPC health checks.
 
 **Ready** means that, as far as the process can tell, it can serve the requests that it receives:
 
     store   its log is recovered, and each of its replicas is a leader or has caught up with a leader
-    ingest  it has seen a leader for every partition once, and currently knows at least one leader. If one leaderless
-            partition made a gateway unready, the gateway would get no requests for the other partitions either
+    ingest  it has seen a leader for every partition once, and currently knows at least one leader. If one
+            leaderless partition made a gateway unready, the gateway would get no requests for the other
+            partitions either
     query   same as `ingest`
     alerts  it has reached the leader of every partition once, and can deliver webhooks
 """

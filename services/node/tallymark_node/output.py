@@ -1,9 +1,9 @@
 """Formats the command's output: tables for people, JSON for programs, and values, times and totals in both.
 
-This module formats all text on standard output, and doesn't know where the data comes from. It imports rich only to
-draw a table. Numbers are exact in both forms: grouped digits in tables, and plain integers in JSON. A number that may
-exceed 2^53 also appears as a string. Values in units are shown as decimals; in JSON they are strings, because programs
-would parse a JSON number as a float.
+This module formats all text on standard output, and doesn't know where the data comes from. It imports rich
+only to draw a table. Numbers are exact in both forms: grouped digits in tables, and plain integers in JSON. A
+number that may exceed 2^53 also appears as a string. Values in units are shown as decimals; in JSON they are
+strings, because programs would parse a JSON number as a float.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def document(value: Any, *, stderr: bool = False) -> None:
 
 
 def _json(value: Any, stream: TextIO) -> str:
-    # If the output can't show every character, use JSON's own escapes; those set by `main` would make it invalid.
+    # If the output can't show every character, use JSON's own escapes; those set by `main` would make it
+    # invalid.
     is_unicode = (stream.encoding or "").lower().startswith("utf")
     return json.dumps(value, ensure_ascii=not is_unicode)
 
@@ -50,8 +51,9 @@ def _json(value: Any, stream: TextIO) -> str:
 class LongList:
     """One JSON document on one line, written item by item, so that its length needs no memory.
 
-    The document is a list. With a name it is an object that has the list under this name, followed by further fields.
-    If the command fails in the middle, the document lacks its end, so no program takes it for complete.
+    The document is a list. With a name it is an object that has the list under this name, followed by further
+    fields. If the command fails in the middle, the document lacks its end, so no program takes it for
+    complete.
     """
 
     def __init__(self, name: str = "") -> None:
@@ -140,8 +142,8 @@ def table(
 def _widths(lines: Sequence[Sequence[str]], numbers: Collection[int], room: int) -> list[int]:
     """Return the widths of a table's columns, whose first line has the headings.
 
-    Cells are folded at spaces. If that isn't enough, lines become too long, which is better than half a word, an id or a date. A number
-    is never folded, because it would look like two numbers.
+    Cells are folded at spaces. If that isn't enough, lines become too long, which is better than half a word,
+    an id or a date. A number is never folded, because it would look like two numbers.
     """
     from rich.cells import cell_len
 
@@ -180,7 +182,8 @@ def printable(text: str) -> str:
     )
 
 
-# --- values --------------------------------------------------------------------------------------------------
+# --- values
+# --------------------------------------------------------------------------------------------------
 
 
 def decimal(value: int, decimals: int) -> str:
@@ -232,14 +235,15 @@ def total_decimals(aggregation: Aggregation, decimals: int) -> int:
     return decimals + aggregation.more_decimals if aggregation.has_units else 0
 
 
-# --- times ---------------------------------------------------------------------------------------------------
+# --- times
+# ---------------------------------------------------------------------------------------------------
 
 
 def moment(time_ns: int | None, zone: ZoneTable | None = None) -> str:
     """Return an instant as a zone's clocks show it: `2026-01-31 10:00`, with seconds and their parts if there are any.
 
-    Without a zone it is in UTC. `zone` is the metric's own table, because this machine's time zone data may have
-    other clock changes than the metric's days and periods.
+    Without a zone it is in UTC. `zone` is the metric's own table, because this machine's time zone data may
+    have other clock changes than the metric's days and periods.
     """
     if time_ns is None:
         return NOTHING

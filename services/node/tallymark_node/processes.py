@@ -1,9 +1,9 @@
 """`tallymark dev --processes`: runs one server on several cores.
 
-The parent process owns the coordinator and the two listening sockets, and handles no usage. Each worker runs a store
-with some of the partitions, a gateway, a query node and the API. All workers accept connections from the parent's
-sockets, so connections queue there while no worker is running. The workers form a cluster with one replica of each
-partition, and partitions move between workers as they do between any stores.
+The parent process owns the coordinator and the two listening sockets, and handles no usage. Each worker runs
+a store with some of the partitions, a gateway, a query node and the API. All workers accept connections from
+the parent's sockets, so connections queue there while no worker is running. The workers form a cluster with
+one replica of each partition, and partitions move between workers as they do between any stores.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ def process_count(settings: Settings) -> int:
         return max(processor_count(), stores)
     if settings.processes and int(settings.processes) < stores:
         raise InvalidRequestError(
-            f"the data in {settings.data_dir} has {stores} stores, and needs as many processes: for fewer, restore a "
+            f"the data in {settings.data_dir} has {stores} stores, and needs as many processes: for fewer, "
+            "restore a "
             "backup into a new folder"
         )
     return int(settings.processes or stores)
@@ -156,7 +157,8 @@ def _check_folders(data_dir: Path) -> None:
     if missing := missing_stores(data_dir):
         raise InvalidRequestError(
             f"the folder {missing[0]} is missing or has no log: put the folder back and start again. If the "
-            "folder is lost, restore a backup; or, to abandon its partitions permanently and serve the others, "
+            "folder is lost, restore a backup; or, to abandon its partitions permanently and serve the "
+            "others, "
             f"run `mkdir -p {missing[0] / 'wal'}`"
         )
 
@@ -164,7 +166,10 @@ def _check_folders(data_dir: Path) -> None:
 async def _partition_count(
     settings: Settings, count: int, coordinator: Coordinator, report: Callable[[str], None]
 ) -> int:
-    """Return the setting for the workers. Unless it is set, each process of a new server gets equally many partitions."""
+    """Return the setting for the workers.
+
+    Unless it is set, each process of a new server gets equally many partitions.
+    """
     wanted = settings.partition_count
     is_new = await coordinator.get(CLUSTER) is None
     if is_new and not settings.is_set("partition_count"):
@@ -172,7 +177,8 @@ async def _partition_count(
     partitions = wanted if is_new else (await read_cluster(coordinator)).partition_count
     if partitions < count:
         report(
-            f"only {partitions} of the {count} processes can store usage: `tallymark cluster move` makes more partitions"
+            f"only {partitions} of the {count} processes can store usage: `tallymark cluster move` makes "
+            "more partitions"
         )
     return wanted
 
@@ -195,7 +201,10 @@ def _share_of(settings: Settings, count: int) -> Settings:
 
 
 def _settings_of(settings: Settings, number: int) -> Settings:
-    """Return a worker's settings. The first worker has the name of a single process, and so takes its data over."""
+    """Return a worker's settings.
+
+    The first worker has the name of a single process, and so takes its data over.
+    """
     if number == 1:
         return settings
     host, port = split_address(settings.telemetry) if settings.telemetry else ("", 0)

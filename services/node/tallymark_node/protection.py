@@ -1,7 +1,7 @@
 """Protects a process's ports with keys, the cluster secret and TLS certificates, according to the settings.
 
-Applications connect to gateways, query nodes, instances of the alerts role and the API. Once keys are required, only
-nodes can connect to stores and to a coordinator that a store hosts.
+Applications connect to gateways, query nodes, instances of the alerts role and the API. Once keys are
+required, only nodes can connect to stores and to a coordinator that a store hosts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
 
 
 class Protection:
-    """The credentials that a process presents, and those that it requires from callers. Created by `protected`.
+    """The credentials that a process presents, and those that it requires from callers.
+
+    Created by `protected`.
 
     Attributes:
         identity: presented to other nodes.
@@ -131,7 +133,10 @@ def _secret_file(settings: Settings) -> SecretFile | None:
 
 
 def cluster_secrets(settings: Settings) -> list[str]:
-    """Return the secrets by which nodes know each other, beginning with the secret that they show. Raises InvalidRequestError."""
+    """Return the secrets by which nodes know each other, beginning with the secret that they show.
+
+    Raises InvalidRequestError.
+    """
     file = _secret_file(settings)
     return [] if file is None else file.secrets
 
@@ -170,5 +175,6 @@ def warn_if_open(catalog: KeyCatalog, address: str, report: Callable[[str], None
     host, _ = split_address(address)
     if not catalog.is_required and (host in HOSTS_EVERYWHERE or not is_loopback(host)):
         report(
-            f"everybody who can reach {address} may read and write all usage: run `tallymark keys require` to require keys"
+            f"everybody who can reach {address} may read and write all usage: run `tallymark keys require` "
+            "to require keys"
         )

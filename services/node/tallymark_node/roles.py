@@ -235,7 +235,8 @@ def open_coordinator(settings: Settings) -> FileCoordinator:
         return FileCoordinator(Path(settings.data_dir) / "coordinator", RealClock())
     except UnavailableError:
         raise UnavailableError(
-            f"a server already runs on the data in {settings.data_dir}: use it, stop it, or choose another folder",
+            f"a server already runs on the data in {settings.data_dir}: use it, stop it, or choose another "
+            "folder",
             retriable=False,
         ) from None
 

@@ -1,6 +1,7 @@
 """The last check before `tallymark dev` prints `ready`: the gateway reaches a leader of every partition.
 
-A damaged partition is the exception. Its store has reported the damage, and the other partitions keep serving.
+A damaged partition is the exception. Its store has reported the damage, and the other partitions keep
+serving.
 """
 
 from __future__ import annotations

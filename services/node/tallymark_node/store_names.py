@@ -1,7 +1,7 @@
 """The names of the stores in a data directory of `tallymark dev`.
 
-A store serves its replicas only under the name with which it created them. The first store has the name `node_id`, and
-the store of process N has `node_id`-N.
+A store serves its replicas only under the name with which it created them. The first store has the name
+`node_id`, and the store of process N has `node_id`-N.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ async def with_stored_name(settings: Settings, coordinator: Coordinator) -> Sett
     stored = max(sorted(holders | await _keys(coordinator, LIVES)), key=held_by)
     if settings.is_set("node_id"):
         raise InvalidRequestError(
-            f"the data in {settings.data_dir} belongs to the node {stored!r}, not {settings.node_id!r}: a store "
+            f"the data in {settings.data_dir} belongs to the node {stored!r}, not {settings.node_id!r}: a "
+            "store "
             "keeps its name, so remove the setting node_id, or choose another folder"
         )
     return msgspec.structs.replace(settings, node_id=stored)

@@ -28,7 +28,8 @@ class Worker:
         report: takes sentences for the operator.
 
     Attributes:
-        ready: gets the addresses of the first process that serves; an error, if the first process ends before that.
+        ready: gets the addresses of the first process that serves; an error, if the first process ends before
+            that.
     """
 
     def __init__(self, plan: WorkerSpec, descriptors: Sequence[int], report: Callable[[str], None]) -> None:

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 _DEPTH_MAX: Final = 32
-# `tomllib` needs memory in the square of a dotted key's parts. No text in these files is as long as this pattern.
+# `tomllib` needs memory in the square of a dotted key's parts. No text in these files is as long as this
+# pattern.
 _LONG_KEY: Final = re.compile(
     r"""(?:^|[\[{,])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){600}""", re.MULTILINE
 )

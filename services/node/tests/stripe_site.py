@@ -1,4 +1,7 @@
-"""A server on the test clock that follows the stand-in for Stripe. Times are those of 2027 in UTC, such as "03-10 14:00"."""
+"""A server on the test clock that follows the stand-in for Stripe.
+
+Times are those of 2027 in UTC, such as "03-10 14:00".
+"""
 
 import contextlib
 import datetime as dt
@@ -48,7 +51,10 @@ class Site:
         monkeypatch.setattr(instance, "serve", serving)
 
     async def start(self, *, follows=True, **settings):
-        """Start the server, after stopping it if it runs. A server that doesn't follow Stripe stands for an outage."""
+        """Start the server, after stopping it if it runs.
+
+        A server that doesn't follow Stripe stands for an outage.
+        """
         await self.stop()
         if follows:
             settings |= {

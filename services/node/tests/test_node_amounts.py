@@ -1,4 +1,6 @@
-"""Minima, averages, amounts over time and levels, through the SDK, HTTP and the command, beside everything else that changes totals."""
+"""Minima, averages, amounts over time and levels, through the SDK, HTTP and the command, beside everything
+else that changes totals.
+"""
 
 import csv
 import io

@@ -72,7 +72,10 @@ def forgetful(monkeypatch):
 
 
 def lose_answer(monkeypatch, meanwhile=None):
-    """Have the gateway lose the leader's answer to the next change. `meanwhile` is called before the retry."""
+    """Have the gateway lose the leader's answer to the next change.
+
+    `meanwhile` is called before the retry.
+    """
     ask = PeerClient.call
 
     async def ask_and_lose(self, question, kind, **options):

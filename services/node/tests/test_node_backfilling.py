@@ -33,7 +33,9 @@ def small_pages(monkeypatch):
 
 @pytest.fixture
 def steps(monkeypatch):
-    """Return a function that takes a coroutine function, which runs after each page of events that an operation reads."""
+    """Return a function that takes a coroutine function, which runs after each page of events that an
+    operation reads.
+    """
     hooks, query = SimpleNamespace(between=None), AsyncClient._query
 
     async def query_and_wait(self, message, kind, timeout):
@@ -144,7 +146,10 @@ def test_a_source_that_is_changed_meanwhile_is_noticed(server, steps):
 
 
 def test_the_copies_of_an_early_sdk_never_count(server):
-    """That SDK also copies events that count by themselves. Its last call has the server make the backfill."""
+    """That SDK also copies events that count by themselves.
+
+    Its last call has the server make the backfill.
+    """
 
     async def run():
         async with AsyncClient(server) as client:

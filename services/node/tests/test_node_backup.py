@@ -1,4 +1,6 @@
-"""Backups of a server that runs, and servers that are restored from them: the same state, and a server that goes on."""
+"""Backups of a server that runs, and servers that are restored from them: the same state, and a server that
+goes on.
+"""
 
 from __future__ import annotations
 
@@ -241,7 +243,10 @@ async def test_a_backup_restores_a_log_whose_beginning_was_dropped(
 
 
 async def test_a_backup_restores_a_partition_whose_whole_log_was_dropped(tmp_path: Path) -> None:
-    """The partition is quiet, and others have filled the segments. Its log goes on where the checkpoint ends."""
+    """The partition is quiet, and others have filled the segments.
+
+    Its log goes on where the checkpoint ends.
+    """
     target, folder = tmp_path / "target", tmp_path / "restored"
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
         for schema in METRICS:

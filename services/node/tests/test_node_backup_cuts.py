@@ -1,4 +1,6 @@
-"""A backup is of one moment: metrics, loads, features and all partitions fit together, whatever changes meanwhile."""
+"""A backup is of one moment: metrics, loads, features and all partitions fit together, whatever changes
+meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +102,9 @@ async def take(
     changes: list[Change] | None = None,
     now_ns: int = NOW,
 ) -> Summary:
-    """Take a backup; `change` happens before a partition's "log" or "files", `changes` after the keys were read."""
+    """Take a backup; `change` happens before a partition's "log" or "files", `changes` after the keys were
+    read.
+    """
     coordinator = Busy(node.store_address, rng=random.Random(1))
     coordinator.changes = [] if changes is None else changes
     place = FolderTarget(target) if isinstance(target, Path) else target
@@ -222,7 +226,10 @@ async def test_changes_between_two_partitions_are_in_no_partition(tmp_path: Path
 
 
 async def test_a_change_while_partitions_are_lent_is_in_all_of_them(tmp_path: Path) -> None:
-    """Some partitions may have been lent before the change, and some after it. So all of them are lent again."""
+    """Some partitions may have been lent before the change, and some after it.
+
+    So all of them are lent again.
+    """
     target = tmp_path / "target"
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
         bills = Bills(node, client, tmp_path)
@@ -293,7 +300,10 @@ async def test_a_partition_that_gets_another_leader_is_lent_again(
 async def test_a_store_that_is_lost_on_the_way(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str
 ) -> None:
-    """All partitions are lent again, as they are by then. Objects that the target has are not written again."""
+    """All partitions are lent again, as they are by then.
+
+    Objects that the target has are not written again.
+    """
     monkeypatch.setattr(writer, "RETRY_S", 0)
     target = Counting(tmp_path / "target")
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
@@ -332,7 +342,9 @@ async def test_two_backups_of_many_partitions_at_a_time(tmp_path: Path) -> None:
 
 
 def as_before(node: dev.Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have a store answer backups as earlier releases do, which know no tokens, and lend 16 partitions at a time."""
+    """Have a store answer backups as earlier releases do, which know no tokens, and lend 16 partitions at a
+    time.
+    """
     kept = node._store.backups
     begin, read = kept.begin, kept.read
 
@@ -384,7 +396,10 @@ class Silent:
 
 
 async def test_a_lost_loan_ends_the_cut_before_its_turn_comes() -> None:
-    """A store that was restarted says so at once. One that is silent has ended the loan after four questions."""
+    """A store that was restarted says so at once.
+
+    One that is silent has ended the loan after four questions.
+    """
     store = Silent()
     plan = BackupPlan(token="t", log_start=3, log_end=9, checkpoint=b"", archive=b"", files=[])
 

@@ -26,7 +26,10 @@ from tallymark_runtime.system.clock import RealClock
 
 
 async def test_metrics_keep_their_uids_from_one_restore_to_the_next() -> None:
-    """Logs refer to metrics by their uids. A coordinator in use gives high revisions, and a new one low ones."""
+    """Logs refer to metrics by their uids.
+
+    A coordinator in use gives high revisions, and a new one low ones.
+    """
     clock = RealClock()
     schema = MetricSchema(code="m", agg_type=AggType.SUM)
     items = [

@@ -50,7 +50,10 @@ def test_only_records_with_secrets_are_encrypted() -> None:
 
 @pytest.mark.parametrize("has_secret", [True, False])
 async def test_the_commands_encrypt_secrets_with_the_clusters_own(tmp_path: Path, has_secret: bool) -> None:
-    """Without one the command says what the backup holds. A lost secret costs webhooks and senders, and no usage."""
+    """Without one the command says what the backup holds.
+
+    A lost secret costs webhooks and senders, and no usage.
+    """
     import asyncio
 
     (tmp_path / "secret").write_text(SECRET)

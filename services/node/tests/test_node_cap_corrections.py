@@ -128,7 +128,10 @@ async def test_a_monthly_cap_follows_a_load_out_of_the_month(site):
 async def test_the_revert_of_a_correction_from_earlier_rules_counts_no_event_twice(
     site, monkeypatch, tmp_path
 ):
-    """Those rules gave no room back. Ann's event is out, the others are amended, and a later correction covers Cy's too."""
+    """Those rules gave no room back.
+
+    Ann's event is out, the others are amended, and a later correction covers Cy's too.
+    """
     await site.stop()
     site._folder = tmp_path / "earlier"
     with monkeypatch.context() as earlier:

@@ -213,7 +213,9 @@ async def test_an_account_whose_cells_are_all_in_files_exists(site):
 
 
 async def test_clients_keep_what_is_refused(site, tmp_path):
-    """HTTP calls the refusal curable, an outbox keeps the events, and released SDKs get a reason that they know."""
+    """HTTP calls the refusal curable, an outbox keeps the events, and released SDKs get a reason that they
+    know.
+    """
     await site.fill(0.92)
     sent = [{"account": account, "metric": "users", "value": 1} for account in ("newco", "acme", 9)]
     problem = await site.http("/v1/events", sent)
@@ -279,7 +281,10 @@ async def test_the_status_forecasts_over_restarts(site):
 
 
 async def test_an_upgrade_refuses_nothing_that_fitted(site, monkeypatch):
-    """The state exceeds the setting. Earlier releases wrote no samples; with them, the store has fitted before and refuses."""
+    """The state exceeds the setting.
+
+    Earlier releases wrote no samples; with them, the store has fitted before and refuses.
+    """
     monkeypatch.setattr(memory_budget, "UNSPILLABLE_LEAST_BYTES", 0)
     await site.client.ingest([Event(number, "tokens", 1) for number in range(100, 3_000)])
     await site.stop()
@@ -297,7 +302,10 @@ async def test_an_upgrade_refuses_nothing_that_fitted(site, monkeypatch):
 
 @pytest.mark.long
 async def test_an_upgrade_refuses_nothing_when_the_sets_fill_as_in_every_month(site):
-    """The state fits at the upgrade, and is larger at each month's end. Sets count after a month in which everything has fitted."""
+    """The state fits at the upgrade, and is larger at each month's end.
+
+    Sets count after a month in which everything has fitted.
+    """
     await site.stop()
     (site.folder / "store" / samples.NAME).unlink()
     await site.start()

@@ -1,4 +1,6 @@
-"""Exports whose columns change from one to the next: the same usage counts once, or the command says that it can't tell."""
+"""Exports whose columns change from one to the next: the same usage counts once, or the command says that it
+can't tell.
+"""
 
 import json
 import random
@@ -57,7 +59,10 @@ def test_a_column_less_is_no_further_usage(tally, tmp_path):
 
 
 def test_usage_that_only_resembles_other_usage_counts(tally, tmp_path):
-    """Two systems report to one metric, and one of them knows no region. A few of their events are alike, and the command names them."""
+    """Two systems report to one metric, and one of them knows no region.
+
+    A few of their events are alike, and the command names them.
+    """
     tally("metrics", "create", "alike", "--agg", "sum", "--period", "calendar", "-d", "region")
     path = tmp_path / "usage.csv"
     path.write_text("\n".join(["customer,day,calls", *DAYS, ""]))
@@ -66,8 +71,8 @@ def test_usage_that_only_resembles_other_usage_counts(tally, tmp_path):
     path.write_text("\n".join(["customer,day,calls,region", *with_region(others), ""]))
     result = tally("ingest", path, "--metric", "alike", "--value", "calls")
     assert (
-        "3 events of alike, such as one for 1 at 2026-12-01 00:00 (UTC), are already stored, without region. They are counted again"
-        in result.stderr
+        "3 events of alike, such as one for 1 at 2026-12-01 00:00 (UTC), are already stored, without region. "
+        "They are counted again" in result.stderr
     )
     assert total(tally, "alike") == sum(int(row.split(",")[2]) for row in [*DAYS, *others])
 
@@ -113,7 +118,10 @@ def test_a_growing_file_counts_once_however_it_is_loaded(tally, tmp_path, seed):
 
 
 def test_a_corrected_row_that_a_program_sent_as_well_counts_once(tally, server, tmp_path):
-    """The load counts already, so nobody compares it with the metric again. Without a common id, the command names the row."""
+    """The load counts already, so nobody compares it with the metric again.
+
+    Without a common id, the command names the row.
+    """
     tally("metrics", "create", "both", "--agg", "sum", "--period", "calendar")
     path = tmp_path / "both.csv"
     path.write_text(

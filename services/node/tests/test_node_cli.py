@@ -487,7 +487,8 @@ def test_a_rejects_file_of_json_rows_can_be_corrected(tally, tmp_path):
     tally("metrics", "create", "json_again", "--agg", "sum")
     path = tmp_path / "usage.jsonl"
     path.write_text(
-        '{"account_id": 6, "n": 1, "name": "a, \\"b\\""}\n{"account_id": 6, "n": "x"}\n{"account_id": 6, "n": "y"}\n'
+        '{"account_id": 6, "n": 1, "name": "a, \\"b\\""}\n{"account_id": 6, "n": "x"}\n{"account_id": 6, '
+        '"n": "y"}\n'
     )
     mapping = ("--metric", "json_again", "--value", "n", "--source", "one", "--json")
     assert document(tally("ingest", path, *mapping, status=1))["rejected"] == 2
@@ -500,7 +501,8 @@ def test_a_rejects_file_of_json_rows_can_be_corrected(tally, tmp_path):
     assert nested[1].startswith("3,")
     assert "rejected" not in nested[1]
     path.write_text(
-        '{"account_id": 6, "n": 1, "name": "a, \\"b\\""}\n{"account_id": 6, "n": 4}\n{"account_id": 6, "n": 5}\n'
+        '{"account_id": 6, "n": 1, "name": "a, \\"b\\""}\n{"account_id": 6, "n": 4}\n{"account_id": 6, "n": '
+        "5}\n"
     )
     last = document(tally("ingest", path, *mapping))
     assert (last["stored"], last["duplicates"]) == (1, 2)
@@ -547,7 +549,8 @@ def test_help_starts_without_the_servers_packages():
         "try: main()\n"
         "except SystemExit: pass\n"
         "import tallymark_node.cli.usage, tallymark_node.cli.ingest, tallymark\n"
-        "assert not {'numpy', 'pyarrow', 'tallymark_core', 'tallymark_store', 'tallymark_ingest'} & set(sys.modules)\n"
+        "assert not {'numpy', 'pyarrow', 'tallymark_core', 'tallymark_store', 'tallymark_ingest'} & "
+        "set(sys.modules)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, capture_output=True)
 
@@ -786,7 +789,10 @@ def test_help_shows_whole_summaries():
 
 
 def test_a_command_goes_on_when_nobody_reads_its_progress(monkeypatch):
-    """The reader of standard error may end early, as in `2>&1 | head`. The command then exits without an error."""
+    """The reader of standard error may end early, as in `2>&1 | head`.
+
+    The command then exits without an error.
+    """
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "w") as stream:

@@ -27,7 +27,10 @@ from tallymark_node.cli.cap_text import cap_text, parse_cap
         (
             "a=2/5 hours,from-first-use,per=member,amounts.ann@example.com=unlimited,alert=50%,alert=100%",
             Cap("a", 20, "5 hours", True, "member", {"ann@example.com": None}, alert_at_percent=[50, 100]),
-            "2 per 5 hours from the first use for each member (ann@example.com: unlimited, alert at 50%, alert at 100%)",
+            (
+                "2 per 5 hours from the first use for each member (ann@example.com: unlimited, alert at 50%, "
+                "alert at 100%)"
+            ),
         ),
         (
             "a=2/week,where.model=open/Large,if-missing=share",

@@ -49,7 +49,10 @@ SETTLED = info(partition(0), partition(1))
 
 
 class FakeGateway(HandlerBase):
-    """A gateway with a list of answers to status calls and another to changes. The last answer of each repeats."""
+    """A gateway with a list of answers to status calls and another to changes.
+
+    The last answer of each repeats.
+    """
 
     def __init__(self):
         self.server = FrameServer(self, lambda: Welcome(PROTOCOL_VERSION, "g", "ingest", 0))

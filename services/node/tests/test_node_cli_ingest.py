@@ -249,7 +249,10 @@ def test_an_id_that_comes_twice_is_asked_about(tally, tmp_path):
 
 
 def test_rows_count_once_that_an_early_release_loaded_without_a_dimension(tally, tmp_path):
-    """It did not find the column of a key in capitals. A later load leaves the dimension out, too, and says so."""
+    """It did not find the column of a key in capitals.
+
+    A later load leaves the dimension out, too, and says so.
+    """
     tally("metrics", "create", "bare", "--agg", "sum", "-d", "Region", "-d", "plan")
     path = tmp_path / "bare.csv"
     text = "customer,day,amount,Region,plan\n1,2026-11-01,5,eu,pro\n1,2026-11-02,6,us,pro\n"
@@ -274,7 +277,10 @@ def test_a_row_that_comes_again_under_its_id_counts_once(tally, tmp_path):
 
 
 def test_a_day_whose_rows_were_numbered_counts_once(tally, tmp_path):
-    """Its file alone has an id for each row. In the next export the numbers come again, with the newest day first."""
+    """Its file alone has an id for each row.
+
+    In the next export the numbers come again, with the newest day first.
+    """
     path, header = tmp_path / "numbered.csv", "id,customer,day,amount\n"
     first, second = ([f"{n},1,2026-11-0{day},1{n}\n" for n in range(3)] for day in (1, 2))
     path.write_text(header + "".join(first))

@@ -44,7 +44,10 @@ def test_dates_without_a_zone_are_in_the_metrics_zone(text, zone, meant):
 
 
 def test_a_range_is_checked_once_the_metrics_zone_is_known():
-    """One bound has a zone. By UTC the range would end before it starts, and in Berlin it lasts half an hour."""
+    """One bound has a zone.
+
+    By UTC the range would end before it starts, and in Berlin it lasts half an hour.
+    """
     ends = parse.instant_ns("2026-12-01"), parse.instant_ns("2026-11-30T23:30Z")
     choose_period(None, *ends, with_units=False)
     found = resolved(*ends, "Europe/Berlin")

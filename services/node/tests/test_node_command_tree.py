@@ -1,4 +1,6 @@
-"""The tree of commands: sections, examples, earlier spellings and completion; and `send`, `status` and `grants`."""
+"""The tree of commands: sections, examples, earlier spellings and completion; and `send`, `status` and
+`grants`.
+"""
 
 import json
 import shlex

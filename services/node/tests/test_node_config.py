@@ -192,7 +192,10 @@ def test_telemetry_and_grpc_take_an_address_or_nothing(write: Any) -> None:
 
 
 def test_the_warning_of_a_mistyped_variable_names_the_setting() -> None:
-    """It is no error, as other programs may have such variables. Variables of the command and the image get no warning."""
+    """It is no error, as other programs may have such variables.
+
+    Variables of the command and the image get no warning.
+    """
     environment = {
         "TALLYMARK_DATADIR": "x",
         "TALLYMARK_QQQ": "x",

@@ -367,7 +367,9 @@ def test_one_of_several_amendments_at_the_same_time_counts(client, metric):
 
 @pytest.mark.ci
 def test_a_void_and_an_amendment_at_the_same_time_leave_nothing(client, metric, server):
-    """As they do one after the other: the void also takes out the event that was amended before it, or there is no amendment."""
+    """As they do one after the other: the void also takes out the event that was amended before it, or there
+    is no amendment.
+    """
     client.ingest([Event(f"{number}", metric, 5, id="e") for number in range(20)])
     with Client([server]) as other, ThreadPoolExecutor(2) as pool:
         for number in range(20):
@@ -411,7 +413,10 @@ def test_keys_for_some_accounts_know_nothing_of_loads(client, metric, server):
 
 
 def test_a_sealed_metric_has_a_metric_after_the_fact(client, metric, tally):
-    """Its periods are sealed once it has its earlier events. A second count leaves out what was voided since."""
+    """Its periods are sealed once it has its earlier events.
+
+    A second count leaves out what was voided since.
+    """
     code = f"{metric}.first"
     schema, at = _sealed(client, code)
     client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
@@ -471,7 +476,9 @@ def test_records_that_tallymark_keeps_are_not_corrected(client):
 
 
 def test_a_metric_whose_source_changes_counts_each_event_once(client):
-    """`backfill` finds the events from before its present source, and an event of its former source can still be voided."""
+    """`backfill` finds the events from before its present source, and an event of its former source can still
+    be voided.
+    """
     lifetime = {"agg_type": AggType.SUM, "period_type": PeriodType.LIFETIME}
     for code in ("moved.old", "moved.new"):
         client.metrics.create(MetricSchema(code=code, **lifetime))

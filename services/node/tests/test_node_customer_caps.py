@@ -35,7 +35,10 @@ def partition_of(site):
 
 
 def colliding(site, other, **fields):
-    """Return a cap whose shape has the CRC-32 of another cap's. A CRC is linear, so this is Gaussian elimination."""
+    """Return a cap whose shape has the CRC-32 of another cap's.
+
+    A CRC is linear, so this is Gaussian elimination.
+    """
     uid = partition_of(site).judged.ledger.features[0].uid
 
     def cap_of(bits):

@@ -33,7 +33,10 @@ def test_the_next_file_may_have_finer_values(tally, tmp_path):
 @pytest.mark.ci
 @pytest.mark.parametrize("is_early", [False, True])
 def test_units_stay_units(server, tally, api, tmp_path, is_early):
-    """No decimals that are set later make 0.000003 of 3 calls, whoever sets them. An early release did not say what values mean."""
+    """No decimals that are set later make 0.000003 of 3 calls, whoever sets them.
+
+    An early release did not say what values mean.
+    """
     metric = f"calls.{is_early}"
     if is_early:
         tally("metrics", "create", metric, "--agg", "sum")

@@ -79,7 +79,10 @@ def test_the_demo_needs_no_git_and_its_suggested_commands_run(tmp_path):
 
 @pytest.mark.parametrize("is_first_instant", [False, True])
 async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_instant):
-    """The running month may have just begun. Usage from before the plans is no overage, and a free account has none."""
+    """The running month may have just begun.
+
+    Usage from before the plans is no overage, and a free account has none.
+    """
     month = month_of(time.time_ns(), UTC)
     await service.fill(client, month.start_ns if is_first_instant else time.time_ns())
     last = month_of(month.start_ns - 1, UTC)

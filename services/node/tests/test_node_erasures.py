@@ -113,7 +113,9 @@ def only_file(folder: Path) -> Path:
 
 
 def events_of(account: int | str, first: int, count: int) -> list[Event]:
-    """Return events whose ids, properties and values are personal; every fourth user is one that all accounts have."""
+    """Return events whose ids, properties and values are personal; every fourth user is one that all accounts
+    have.
+    """
     mark = "private" if account == NAME else "public"
     events = []
     for n in range(first, first + count):
@@ -151,7 +153,9 @@ async def fill(node: dev.Node, client: AsyncClient, rounds: int = 8) -> int:
 
 
 async def correct(client: AsyncClient) -> None:
-    """Make a correction of the customer's events, whose texts are personal, and a correction of everybody's events."""
+    """Make a correction of the customer's events, whose texts are personal, and a correction of everybody's
+    events.
+    """
     own = await client.corrections.preview("calls", DAYS, account=NAME, id_prefix="private-id-2")
     await client.corrections.apply(own, "private-name", reason="a private mistake")
     common = await client.corrections.preview("calls", DAYS, where={"user": "shared"})
@@ -237,7 +241,9 @@ async def test_nothing_is_left_and_totals_stay(tmp_path: Path, kind: str) -> Non
 
 
 async def test_corrections_leave_the_totals_of_an_erased_account(tmp_path: Path) -> None:
-    """Nobody can tell any more which of the account's events a correction covers; other accounts are corrected as ever."""
+    """Nobody can tell any more which of the account's events a correction covers; other accounts are
+    corrected as ever.
+    """
     async with dev.running(settings_of(tmp_path)) as node, AsyncClient([node.address]) as client:
         number = await fill(node, client, 2)
 
@@ -290,7 +296,9 @@ async def test_no_credits_move_to_or_from_an_erased_account(tmp_path: Path) -> N
 
 
 async def test_late_events_are_refused_and_leave_nothing(tmp_path: Path) -> None:
-    """A client that knows the number, or asks for it again, brings nothing back; other events of its call are stored."""
+    """A client that knows the number, or asks for it again, brings nothing back; other events of its call are
+    stored.
+    """
     settings = settings_of(tmp_path)
     async with (
         dev.running(settings) as node,
@@ -370,7 +378,10 @@ async def test_the_refusal_of_a_grouped_distinct_count_advises_a_query_that_work
 
 
 async def test_a_value_goes_with_the_last_account_that_used_it(tmp_path: Path) -> None:
-    """A dimension's value stays while it is another account's, too. Numbers and forgotten names can be erased."""
+    """A dimension's value stays while it is another account's, too.
+
+    Numbers and forgotten names can be erased.
+    """
     settings = settings_of(tmp_path)
     async with (
         dev.running(msgspec.structs.replace(settings, partition_count=1)) as node,
@@ -389,7 +400,9 @@ async def test_a_value_goes_with_the_last_account_that_used_it(tmp_path: Path) -
 
 
 async def test_work_for_all_accounts_passes_an_erased_one(tmp_path: Path) -> None:
-    """A load is searched for repeats, and a metric gets decimals, though one account's events can't be listed."""
+    """A load is searched for repeats, and a metric gets decimals, though one account's events can't be
+    listed.
+    """
     async with dev.running(settings_of(tmp_path)) as node, AsyncClient([node.address]) as client:
         await client.metrics.create(MetricSchema(code="cost", agg_type=AggType.SUM))
         load = await client.loads.create("cost", "november")
@@ -413,7 +426,10 @@ async def test_a_backfill_passes_an_erased_account(tmp_path: Path) -> None:
 
 
 async def test_joined_accounts_keep_their_common_set(tmp_path: Path) -> None:
-    """The joined account is erased first. Members that both accounts have still count once, so exports go on."""
+    """The joined account is erased first.
+
+    Members that both accounts have still count once, so exports go on.
+    """
     settings = settings_of(tmp_path)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await fill(node, client, 2)
@@ -466,7 +482,9 @@ async def test_a_file_of_several_row_groups_is_blanked(
 
 
 async def test_words_of_dropped_events_go_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A file whose rows of the account were dropped after their retention may still have their properties in a dictionary."""
+    """A file whose rows of the account were dropped after their retention may still have their properties in
+    a dictionary.
+    """
     monkeypatch.setattr(retention, "cutoff_ns", lambda *_: 2**62)
     settings = msgspec.structs.replace(settings_of(tmp_path), partition_count=1)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
@@ -484,7 +502,9 @@ async def test_words_of_dropped_events_go_too(tmp_path: Path, monkeypatch: pytes
 
 
 async def test_an_erasure_waits_for_the_archives_home(tmp_path: Path) -> None:
-    """While the home is away the erasure says so, also after a restart; it ends by itself once the home is back."""
+    """While the home is away the erasure says so, also after a restart; it ends by itself once the home is
+    back.
+    """
     home, away = tmp_path / "bucket", tmp_path / "unmounted"
     settings = settings_of(tmp_path / "data", archive_url=str(home), archive_cache_bytes=0)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
@@ -518,7 +538,10 @@ async def test_an_erasure_waits_for_the_archives_home(tmp_path: Path) -> None:
 
 
 async def test_a_restore_repeats_the_erasures_of_the_list(tmp_path: Path) -> None:
-    """The backup is from before the erasure. The list has a number only, and a wrong place for it is refused."""
+    """The backup is from before the erasure.
+
+    The list has a number only, and a wrong place for it is refused.
+    """
     listed, target, restored = tmp_path / "list", tmp_path / "target", tmp_path / "restored"
     settings = settings_of(tmp_path / "data", erasure_list=str(listed))
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
@@ -556,7 +579,9 @@ async def test_no_erasure_begins_that_the_list_would_lack(tmp_path: Path) -> Non
 
 
 async def test_a_sender_goes_on_and_forgets_the_customer(tmp_path: Path) -> None:
-    """The ledger and the sender's state lose name and customer; nothing is reported twice, and others are still reported."""
+    """The ledger and the sender's state lose name and customer; nothing is reported twice, and others are
+    still reported.
+    """
     stripe = StripeAccount(time.time_ns)
     settings = settings_of(tmp_path, webhook_allow_private=True, sender_interval_s=0.05)
     async with (
@@ -622,7 +647,10 @@ async def test_a_sender_of_cloud_events_reports_the_rest_under_the_number(tmp_pa
 
 
 async def test_an_erasure_waits_for_a_reader_of_the_old_files(tmp_path: Path) -> None:
-    """A backup pins log, checkpoint and archive. The files go once it has ended, though nothing else happens."""
+    """A backup pins log, checkpoint and archive.
+
+    The files go once it has ended, though nothing else happens.
+    """
     settings = msgspec.structs.replace(settings_of(tmp_path), partition_count=1)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await fill(node, client, 2)

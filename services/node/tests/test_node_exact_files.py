@@ -1,4 +1,6 @@
-"""The same usage in files of every kind: each gives exactly the totals that plain arithmetic gives, also when it comes again."""
+"""The same usage in files of every kind: each gives exactly the totals that plain arithmetic gives, also when
+it comes again.
+"""
 
 import csv
 import gzip

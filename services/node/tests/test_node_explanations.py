@@ -37,7 +37,10 @@ class BusyClient(AsyncClient):
 
 @pytest.mark.parametrize("agg_type", [kind for kind in AggType if not aggregation_of(kind).is_over_time])
 def test_an_explanation_is_of_one_moment(server, agg_type):
-    """WHY-1: the total, its lines, and what was refused by then. Totals over time differ from moment to moment."""
+    """WHY-1: the total, its lines, and what was refused by then.
+
+    Totals over time differ from moment to moment.
+    """
     code = f"explained.{agg_type.name.lower()}"
     is_set = agg_type is AggType.COUNT_UNIQUE
     schema = MetricSchema(

@@ -1,4 +1,6 @@
-"""Features, grants and taking events on a running server: through the SDK, over HTTP, with the command, after a restart."""
+"""Features, grants and taking events on a running server: through the SDK, over HTTP, with the command, after
+a restart.
+"""
 
 import asyncio
 import datetime as dt
@@ -67,7 +69,9 @@ def test_a_repeated_take_takes_once(client):
 
 
 def test_usage_that_happened_is_never_refused(client):
-    """Plain events draw on the same grants, and beyond them count as overage, which a later grant doesn't repay."""
+    """Plain events draw on the same grants, and beyond them count as overage, which a later grant doesn't
+    repay.
+    """
     assert client.ingest([Event("heavy", "calls") for _ in range(5)]).ok
     found = client.entitlement("heavy", "calls")
     assert (found.allowed, found.left, found.used, found.overage) == (False, 0, 3, 2)
@@ -214,7 +218,9 @@ def test_a_failed_settlement_keeps_the_reservation(client):
 
 
 def test_a_settlement_is_stored_whole_or_not_at_all(client):
-    """Where a metric refuses its part of the usage, no part is stored, the amount stays reserved, and the id can be settled."""
+    """Where a metric refuses its part of the usage, no part is stored, the amount stays reserved, and the id
+    can be settled.
+    """
     client.metrics.create(MetricSchema(code="gone"))
     client.grant("halves", "credits", 1_000, id="paid")
     client.hold("halves", "credits", 100, id="job")
@@ -329,7 +335,9 @@ def test_wrong_calls_say_why(client):
 
 
 def test_the_caller_says_what_no_answer_means(client, server):
-    """Without a server an answer is an error, or the caller's own; then the event is stored once the server is back."""
+    """Without a server an answer is an error, or the caller's own; then the event is stored once the server
+    is back.
+    """
 
     async def alone():
         async with AsyncClient([server]) as found:

@@ -1,4 +1,6 @@
-"""Unusual layouts of files through the command and over HTTP: loaded again, corrected, and previewed against sealed periods."""
+"""Unusual layouts of files through the command and over HTTP: loaded again, corrected, and previewed against
+sealed periods.
+"""
 
 import json
 from datetime import UTC, datetime

@@ -1,4 +1,6 @@
-"""The store finds the event of a correction: by its place, by a remembered id, and by an id that is forgotten."""
+"""The store finds the event of a correction: by its place, by a remembered id, and by an id that is
+forgotten.
+"""
 
 from uuid import UUID
 
@@ -18,7 +20,9 @@ IDS = [7, b"\x0a", UUID(int=7), "seven"]
 
 @pytest.fixture
 async def client(request, tmp_path):
-    """Return a client of a server with a metric; the parameter is for how many seconds the server remembers ids."""
+    """Return a client of a server with a metric; the parameter is for how many seconds the server remembers
+    ids.
+    """
     settings = Settings(port=0, data_dir=str(tmp_path), dedup_window_seconds=getattr(request, "param", 3_600))
     async with dev.running(settings) as node, AsyncClient([node.address]) as found:
         await found.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM))
@@ -34,7 +38,9 @@ def records_read(monkeypatch):
 
 
 async def test_a_correction_reads_only_the_records_of_its_event(client, records_read):
-    """The other 200 records of the account are not read, also where the id is unknown or the event is voided already."""
+    """The other 200 records of the account are not read, also where the id is unknown or the event is voided
+    already.
+    """
     at = (await client.query_realtime("acme", "jobs")).period.start_ns
     for number in range(200):
         await client.ingest([Event("acme", "jobs", 2, at, id=f"job-{number}"), Event("acme", "jobs", 1, at)])
@@ -54,7 +60,10 @@ async def test_a_correction_reads_only_the_records_of_its_event(client, records_
 
 @pytest.mark.parametrize("client", [3_600, 0], indirect=True)
 async def test_each_kind_of_id_is_found_remembered_or_not(client):
-    """Also by the text that lists show, and not in another account or metric. An event of a load is refused by name."""
+    """Also by the text that lists show, and not in another account or metric.
+
+    An event of a load is refused by name.
+    """
     await client.metrics.create(MetricSchema(code="others"))
     load = await client.loads.create("jobs", "bill")
     await client.ingest([Event("acme", load.code, 100, id=one) for one in ("billed", "seven")])
@@ -75,7 +84,10 @@ async def test_each_kind_of_id_is_found_remembered_or_not(client):
 
 @pytest.mark.parametrize("client", [0], indirect=True)
 async def test_an_id_that_came_again_stands_for_its_remembered_event(client):
-    """A server with a window of 0 remembers the ids of its last record alone. Of two forgotten events, the id names neither."""
+    """A server with a window of 0 remembers the ids of its last record alone.
+
+    Of two forgotten events, the id names neither.
+    """
     for value in (1, 2):
         receipt = await client.ingest([Event(1, "jobs", value, id="a")])
         assert receipt.n_stored == 1

@@ -1,4 +1,6 @@
-"""A sender of overage, measured by the invoices of the stand-in for Stripe: invoiced and listed usage add up to what was due."""
+"""A sender of overage, measured by the invoices of the stand-in for Stripe: invoiced and listed usage add up
+to what was due.
+"""
 
 import contextlib
 import datetime as dt
@@ -25,7 +27,10 @@ def moment(text):
 
 
 class Shop:
-    """A server on a test clock that at first doesn't follow Stripe. Each account may use 100 calls for free, and pays for more."""
+    """A server on a test clock that at first doesn't follow Stripe.
+
+    Each account may use 100 calls for free, and pays for more.
+    """
 
     def __init__(self, folder, stand_in):
         self.stand_in, self.stripe = stand_in, stand_in.account
@@ -385,7 +390,10 @@ async def test_the_list_of_an_erased_account_keeps_its_amount(shop):
 
 
 async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(shop):
-    """The last hours of a period draw on its own allowance. An upgrade whose webhook is lost ends the overage at Stripe's second."""
+    """The last hours of a period draw on its own allowance.
+
+    An upgrade whose webhook is lost ends the overage at Stripe's second.
+    """
     await shop.restart(stripe_url=shop.stand_in.url, stripe_key=KEY, stripe_webhook_secret=WEBHOOK_SECRET)
     for code, amount in (("base", 1_000), ("large", 9_000)):
         await shop.client.plans.create(
@@ -409,9 +417,10 @@ async def test_a_followed_plan_has_the_overage_of_each_period_on_its_invoice(sho
 
 @pytest.mark.timeout(900)
 async def test_idle_senders_and_the_follower_read_under_5000_times_a_month(shop):
-    """Two senders have reported for 100 subscribers. Three days, in which all renew, stand for every three days of a month.
+    """Two senders have reported for 100 subscribers.
 
-    The clock stops for each of the follower's polls. Comparisons go by the machine's clock, so their whole budget is added.
+    Three days, in which all renew, stand for every three days of a month. The clock stops for each of the
+    follower's polls. Comparisons go by the machine's clock, so their whole budget is added.
     """
     await shop.restart(stripe_url=shop.stand_in.url, stripe_key=KEY, stripe_webhook_secret=WEBHOOK_SECRET)
     await shop.client.plans.create(Plan("base", {"api": Allowance(10, limit="soft")}, stripe_prices=["base"]))

@@ -116,7 +116,10 @@ def counted(agg, events):
     "agg", [kind for kind in AggType if not aggregation_of(kind).more_decimals], ids=lambda agg: agg.name
 )
 def test_every_read_has_each_event_once(client, code, agg):
-    """Before joins, while two accounts are joined into each of two others, and after their separation. Quotients: `test_node_amounts`."""
+    """Before joins, while two accounts are joined into each of two others, and after their separation.
+
+    Quotients: `test_node_amounts`.
+    """
     rng = random.Random(agg.name)
     client.metrics.create(schema_of(code, agg))
     start_ns = client.query(1, code, last_month()).period.start_ns
@@ -376,7 +379,10 @@ async def test_no_statement_is_made_while_a_change_may_concern_its_period(tmp_pa
 
 
 def test_with_a_billing_day_a_join_concerns_the_running_months(client, code, old, new):
-    """Months that are over end on different days, so no usage moves there. Successive exports have each event once."""
+    """Months that are over end on different days, so no usage moves there.
+
+    Successive exports have each event once.
+    """
     client.metrics.create(schema_of(code))
     now_ns = time.time_ns()
     since = time.strftime("%Y-%m-%d", time.gmtime(now_ns // 10**9 - 100 * 86_400))
@@ -691,7 +697,10 @@ def test_corrected_usage_of_a_joined_account_is_paid_once(client, code, old, new
 
 @pytest.mark.parametrize(("agg", "credited"), [(AggType.SUM, ["-9"]), (AggType.MAX, ["-1"])])
 def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, code, old, new, agg, credited):
-    """The sealed month stays joined. Its adjustment is the change of the common total: the peak falls from 9 to 8."""
+    """The sealed month stays joined.
+
+    Its adjustment is the change of the common total: the peak falls from 9 to 8.
+    """
     client.metrics.create(schema_of(code, agg))
     month = client.query(old, code, last_month()).period
     client.ingest([Event(old, code, 9, month.start_ns), Event(new, code, 8, month.start_ns)])
@@ -712,7 +721,10 @@ def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, c
 async def test_credits_arrive_once_wherever_a_step_fails(
     server, client, code, old, new, stored, then, monkeypatch
 ):
-    """The join is held up before or after each of its events, and its caller gives up. A separation waits for its end."""
+    """The join is held up before or after each of its events, and its caller gives up.
+
+    A separation waits for its end.
+    """
     sell(client, code)
     for name, amount in (("a", 100), ("b", 11)):
         client.grant(old, code, amount, id=name)

@@ -101,7 +101,9 @@ async def refusal(address, credential, call):
 
 @pytest.mark.ci
 async def test_no_message_gets_through_without_a_key_that_covers_it(node):
-    """Every message of the protocol, at every port: without a key, with a false one, with one of no use, with a token."""
+    """Every message of the protocol, at every port: without a key, with a false one, with one of no use, with
+    a token.
+    """
     useless = await made(node, "credit")
     async with AsyncClient(node.address, key=await made(node, "read")) as client:
         token = await client.keys.token("acme")

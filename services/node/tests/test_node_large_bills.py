@@ -11,7 +11,10 @@ pytestmark = pytest.mark.long
 
 
 async def test_a_month_closes_and_is_adjusted_whatever_the_size_of_its_groups(tmp_path):
-    """Ten accounts have 6 MB of groups together. An eleventh account has 20 MB, so its bill keeps only totals."""
+    """Ten accounts have 6 MB of groups together.
+
+    An eleventh account has 20 MB, so its bill keeps only totals.
+    """
     counts = {f"small-{number}": 300 for number in range(10)} | {"large": 10_000}
     settings = Settings(port=0, data_dir=str(tmp_path), partition_count=1)
     async with dev.running(settings) as node, AsyncClient(node.address) as client:

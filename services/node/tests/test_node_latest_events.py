@@ -1,4 +1,6 @@
-"""The live log of events, the newest alerts, and the comparison of accounts in two ranges: through the SDK and HTTP."""
+"""The live log of events, the newest alerts, and the comparison of accounts in two ranges: through the SDK
+and HTTP.
+"""
 
 import time
 

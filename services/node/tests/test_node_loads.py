@@ -160,7 +160,9 @@ def test_a_file_is_loaded_apart_and_taken_back(client, tally, tmp_path):
 
 @pytest.mark.parametrize("applied", ["later", "by hand"])
 def test_corrected_rows_come_into_the_load_that_refused_them(client, tally, tmp_path, applied):
-    """Whoever loads the file of rejected rows needs no options, and can't replace the load by these rows alone."""
+    """Whoever loads the file of rejected rows needs no options, and can't replace the load by these rows
+    alone.
+    """
     metric = f"bills.{applied.replace(' ', '')}"
     file = tmp_path / "bill.csv"
     file.write_text("account,amount,day\nfirst,10,2026-11-02\nsecond,x5,2026-11-03\n")
@@ -185,7 +187,10 @@ def test_corrected_rows_come_into_the_load_that_refused_them(client, tally, tmp_
 
 
 def test_corrected_rows_come_into_no_later_version(client, tally, tmp_path):
-    """Rows of Monday's bill that are corrected on Tuesday belong to Monday's. Once Tuesday's counts, they come too late."""
+    """Rows of Monday's bill that are corrected on Tuesday belong to Monday's.
+
+    Once Tuesday's counts, they come too late.
+    """
     file = tmp_path / "bill.csv"
     tally("metrics", "create", "days", "--agg", "sum", "--period", "calendar")
     options = ("--metric", "days", "--value", "amount", "--load", "aws", "--replace")
@@ -210,7 +215,10 @@ def test_corrected_rows_come_into_no_later_version(client, tally, tmp_path):
 
 @pytest.mark.parametrize("replaces", [True, False])
 def test_a_load_that_waited_for_another_metrics_row_is_applied_with_it(client, tally, tmp_path, replaces):
-    """One file, two metrics, one wrong row. Without `--replace` the other load may be of another file, so the command names it."""
+    """One file, two metrics, one wrong row.
+
+    Without `--replace` the other load may be of another file, so the command names it.
+    """
     held, whole = f"held.{replaces}", f"whole.{replaces}"
     for metric in (held, whole):
         tally("metrics", "create", metric, "--agg", "sum", "--period", "calendar")
@@ -347,7 +355,10 @@ def test_a_load_has_the_units_that_its_metric_gets_later(api):
 
 
 def test_two_programs_replace_a_load_at_the_same_time(client, server):
-    """Each applies what it has stored itself. The version of the earlier one can't come back once the later one counts."""
+    """Each applies what it has stored itself.
+
+    The version of the earlier one can't come back once the later one counts.
+    """
     _metric(client, "shared")
     _load(client, "shared", "aws", {"a": 100})
     client.loads.apply("shared", "aws")
@@ -368,7 +379,10 @@ def test_two_programs_replace_a_load_at_the_same_time(client, server):
 
 
 def test_a_version_is_applied_once_it_is_complete(client, server):
-    """Until then, whoever names no version has the newest complete one. Its maker can name it by a mark, and begin it again."""
+    """Until then, whoever names no version has the newest complete one.
+
+    Its maker can name it by a mark, and begin it again.
+    """
     _metric(client, "whole")
     _load(client, "whole", "aws", {"a": 1})
     version = client.loads.begin("whole", "aws", mark="00000000000000ff")

@@ -1,4 +1,7 @@
-"""Work that grows with a caller's dates is bounded, or gives way to other callers. Tests count work, and never time it."""
+"""Work that grows with a caller's dates is bounded, or gives way to other callers.
+
+Tests count work, and never time it.
+"""
 
 import datetime as dt
 

@@ -47,7 +47,9 @@ _names = (f"customer {number}" for number in itertools.count())
 
 @pytest.fixture(scope="module")
 def client(server):
-    """Return a client of a server with the metric `bytes`, and with `calls`, of which each account has `LIMIT`."""
+    """Return a client of a server with the metric `bytes`, and with `calls`, of which each account has
+    `LIMIT`.
+    """
     with Client(server) as found:
         for code in ("bytes", "calls"):
             found.metrics.create(MetricSchema(code=code))

@@ -1,4 +1,6 @@
-"""Moves to more partitions: a moved server answers like one that has stayed, and the old one refuses from the switch on."""
+"""Moves to more partitions: a moved server answers like one that has stayed, and the old one refuses from the
+switch on.
+"""
 
 from __future__ import annotations
 
@@ -219,7 +221,8 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
 def usage_cells(fold) -> int:
     """Return the number of cells without those of overage, payable or withheld.
 
-    The day on which a recount posts a difference depends on when it runs. `answers` compares the sums and the alerts.
+    The day on which a recount posts a difference depends on when it runs. `answers` compares the sums and the
+    alerts.
     """
     overage = [slot for slot in range(fold.schemas.count) if fold.schemas.role_of(slot) != ROLE_USAGE]
     count = fold.state.cell_count
@@ -264,7 +267,10 @@ async def answers(client: AsyncClient) -> dict[object, object]:
 
 @pytest.mark.parametrize("seed", [0, 2, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 3, 4, 5))])
 async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp_path: Path) -> None:
-    """Later calls repeat, void, amend and revert what came before each of two moves. Some seeds have cells in files, or no archive."""
+    """Later calls repeat, void, amend and revert what came before each of two moves.
+
+    Some seeds have cells in files, or no archive.
+    """
     settings = [{}, {"memory_bytes": 1}, {"archive": "off"}][seed % 3]
     async with Site(tmp_path / "moved", **settings) as site, Site(tmp_path / "twin") as twin:
         for client in (site.client, twin.client):
@@ -364,7 +370,10 @@ async def test_a_statement_and_its_adjustments_hold(tmp_path: Path) -> None:
 
 
 async def test_events_of_both_sides_of_a_move_are_counted_again_in_their_order(tmp_path: Path) -> None:
-    """By `recount` from the server, and for a statement from the archive. The period is sealed only after the move."""
+    """By `recount` from the server, and for a statement from the archive.
+
+    The period is sealed only after the move.
+    """
     account, statement = apart(8)[7], tmp_path / "statement.json"
     schema = MetricSchema(code="level", agg_type=AggType.LATEST, period_type=PeriodType.CALENDAR)
     async with Site(tmp_path) as site:
@@ -417,7 +426,10 @@ async def test_requests_that_the_gate_allows_during_the_switch_count_in_the_new_
 
 
 async def test_a_preview_for_all_accounts_from_before_the_move_holds(tmp_path: Path) -> None:
-    """The operation corrects all successors of its partitions. A released SDK would correct only the heirs, and is refused."""
+    """The operation corrects all successors of its partitions.
+
+    A released SDK would correct only the heirs, and is refused.
+    """
     accounts = apart(8)
     async with Site(tmp_path) as site:
         await site.client.metrics.create(SCHEMAS[0])

@@ -1,4 +1,6 @@
-"""Corrections of many events on a running server: the choices, overlaps, every aggregation, allowances and adjustments."""
+"""Corrections of many events on a running server: the choices, overlaps, every aggregation, allowances and
+adjustments.
+"""
 
 from __future__ import annotations
 
@@ -382,7 +384,9 @@ def seal_in_between(server, monkeypatch):
 @pytest.mark.usefixtures("seal_in_between")
 @pytest.mark.ci
 def test_an_adjustment_stands_for_amended_events_that_a_seal_has_refused(client, make, month):
-    """Later corrections and reverts go on from the amended values, and the account ends as if the seal had come first."""
+    """Later corrections and reverts go on from the amended values, and the account ends as if the seal had
+    come first.
+    """
     code = make()
     client.features.create(Feature("late", [Draw(code)]))
     client.grant("acme", "late", 1_000, starts_at=month.start_ns)
@@ -474,7 +478,9 @@ def test_a_sealed_total_stays_and_its_adjustments_are_settled_once(client, make,
 
 @pytest.mark.ci
 def test_a_revert_means_one_correction(client, make, month):
-    """Accounts of different partitions may use one name; a correction of all accounts shows one account no conditions."""
+    """Accounts of different partitions may use one name; a correction of all accounts shows one account no
+    conditions.
+    """
     code = make()
     client.ingest([Event(account, code, 10, month.start_ns, {"region": "eu"}) for account in range(20)])
     for account in range(20):

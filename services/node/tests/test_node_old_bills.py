@@ -107,7 +107,9 @@ def visits(monkeypatch):
 
 
 async def correct_and_settle(site):
-    """Give the accounts 1 to 3 closed bills, and adjustments that are settled by a bill, by a credit note, and not at all."""
+    """Give the accounts 1 to 3 closed bills, and adjustments that are settled by a bill, by a credit note,
+    and not at all.
+    """
     client = site.client
     for account in (1, 2, 3):
         await site.use(account, 10, 1)

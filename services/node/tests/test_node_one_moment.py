@@ -46,7 +46,9 @@ def test_totals_and_rankings_have_a_load_for_all_accounts_or_none(switching):
 
 
 def test_each_partition_knows_the_metric_of_a_staged_load(server):
-    """Else a partition where the load doesn't count yet would look like one without accounts, and its accounts would be left out."""
+    """Else a partition where the load doesn't count yet would look like one without accounts, and its
+    accounts would be left out.
+    """
 
     async def counting(client):
         return [page.counting async for page in client._pages_of_totals("fresh", ALL_TIME)]

@@ -44,7 +44,9 @@ def client(server):
 
 @pytest.fixture
 def code(client, request):
-    """Return a new metric, in which the account of the same name has used 100, and has 90 in the staged load "right"."""
+    """Return a new metric, in which the account of the same name has used 100, and has 90 in the staged load
+    "right".
+    """
     name = request.node.name[5:40]
     client.metrics.create(MetricSchema(code=name, agg_type=AggType.SUM))
     client.ingest(
@@ -55,7 +57,10 @@ def code(client, request):
 
 @pytest.fixture
 def held(monkeypatch):
-    """Return an event before which no operation switches a load. A timeout ends only the wait for an operation."""
+    """Return an event before which no operation switches a load.
+
+    A timeout ends only the wait for an operation.
+    """
     released, switch, call_new = threading.Event(), loads.switch, AsyncClient._call_new
 
     async def call_patiently(self, call, answer, timeout, *role):
@@ -78,7 +83,9 @@ def held(monkeypatch):
 
 @pytest.fixture
 def unretried(monkeypatch):
-    """End a call that waits for an operation with its first refusal, which a client would retry until its timeout."""
+    """End a call that waits for an operation with its first refusal, which a client would retry until its
+    timeout.
+    """
     wait_for = calls.OperationCalls._wait_for
 
     async def refuse_for_good(self, is_concerned):

@@ -1,4 +1,6 @@
-"""Plans through the SDK, HTTP and the command: soft limits, months, alerts of features, billing days, refusals, retired thresholds."""
+"""Plans through the SDK, HTTP and the command: soft limits, months, alerts of features, billing days,
+refusals, retired thresholds.
+"""
 
 import asyncio
 import csv
@@ -124,7 +126,9 @@ def test_a_void_and_an_amendment_correct_the_overage(client, code):
 
 
 def test_an_amendment_changes_the_invoice_by_its_difference(client, code):
-    """An amended event draws on the grants of its time, though the plan is smaller by now, or its window is long over."""
+    """An amended event draws on the grants of its time, though the plan is smaller by now, or its window is
+    long over.
+    """
     sell(client, code)
     now = client.entitlement(code, code).as_of
     old = now - dt.timedelta(days=5)
@@ -292,7 +296,10 @@ def test_a_retired_threshold_makes_room_and_keeps_its_position(client, code, tal
 
 
 def test_periods_and_exports_go_by_the_accounts_month(client, code, tally):
-    """Each event is in one export. An account without a billing day keeps the metric's 30-day windows, and a metric with days its days."""
+    """Each event is in one export.
+
+    An account without a billing day keeps the metric's 30-day windows, and a metric with days its days.
+    """
     zone = ZoneInfo(AUCKLAND)
     billing = client.accounts.set_billing(code, day=31, time_zone=AUCKLAND, since="2025-01-15")
     assert (

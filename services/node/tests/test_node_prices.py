@@ -55,7 +55,10 @@ def left(client, code):
 
 
 def test_each_event_draws_at_the_rate_of_its_value(client, code, left):
-    """Sent or taken, alone or with others. Other values, and events without one, have the rate `otherwise`."""
+    """Sent or taken, alone or with others.
+
+    Other values, and events without one, have the rate `otherwise`.
+    """
     client.ingest([Event("acme", code, 10, properties=one) for one in (SMALL, LARGE, {"model": "new"}, {})])
     assert left() == 1_000 - 10 * (1 + 12 + 5 + 5)
     assert client.take("acme", code, 60, properties=LARGE).left == 50

@@ -69,7 +69,9 @@ async def test_several_processes_serve_a_folder_of_another_name(tmp_path):
 
 @pytest.mark.ci
 async def test_a_partition_of_an_absent_store_is_named(tmp_path, monkeypatch):
-    """The coordinator says that the server's own store has a replica, but the log's only member is another store."""
+    """The coordinator says that the server's own store has a replica, but the log's only member is another
+    store.
+    """
     await fill(tmp_path, "other")
     coordinator = FileCoordinator(tmp_path / "coordinator", RealClock())
     await coordinator.put(copy_key(0, "node-1"), (await coordinator.get(copy_key(0, "other"))).value)

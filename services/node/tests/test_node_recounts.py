@@ -57,7 +57,9 @@ def test_history_that_comes_after_the_plan_is_within_the_plan(client, code):
 
 @pytest.mark.parametrize("accounts", [1, pytest.param(20, marks=pytest.mark.ci)])
 def test_a_grant_for_the_past_covers_events_from_before_the_feature(client, code, accounts):
-    """Raw events are measured: with loads, voids and corrections, at their rates, and without negative values."""
+    """Raw events are measured: with loads, voids and corrections, at their rates, and without negative
+    values.
+    """
     names = ["acme", *(f"other {number}" for number in range(1, accounts))]
     for name in names:
         values = {

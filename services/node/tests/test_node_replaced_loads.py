@@ -81,7 +81,10 @@ def test_the_same_over_http(client, api, metrics):
 
 
 def test_a_file_without_rows_leaves_nothing(client, tally, tmp_path, metrics):
-    """All rows were a mistake. Where several files have made loads of the name, a person says which metric's it is."""
+    """All rows were a mistake.
+
+    Where several files have made loads of the name, a person says which metric's it is.
+    """
     header = "account,amount,day"
     for code in metrics:
         file = write(tmp_path / "one.csv", "acme,5,2026-11-03", header=header)

@@ -27,7 +27,9 @@ def write(path: Path, *secrets: str) -> None:
 
 @pytest.fixture
 def renew(monkeypatch):
-    """Return a function that has the servers of a test read their files again, which they do every half a minute."""
+    """Return a function that has the servers of a test read their files again, which they do every half a
+    minute.
+    """
     made = []
 
     class Noted(protection.Protection):

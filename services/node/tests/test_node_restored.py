@@ -130,7 +130,10 @@ async def test_restored_servers_raise_alerts_under_new_ids(tmp_path: Path) -> No
 async def test_a_server_raises_alerts_under_new_ids_after_its_directory_was_copied_back(
     tmp_path: Path,
 ) -> None:
-    """Nobody tells the server of the copy. The coordinator's state is in the same directory and can't tell either."""
+    """Nobody tells the server of the copy.
+
+    The coordinator's state is in the same directory and can't tell either.
+    """
     receiver, folder, copy = Receiver(), tmp_path / "data", tmp_path / "copy"
     async with dev.running(settings_of(folder)) as node, AsyncClient([node.address]) as client:
         await client.metrics.create(EACH)

@@ -1,4 +1,6 @@
-"""Retention on the test clock: a business of 16 months loses its oldest ones, and a twin that keeps everything is the oracle."""
+"""Retention on the test clock: a business of 16 months loses its oldest ones, and a twin that keeps
+everything is the oracle.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +84,10 @@ def month(year: int, number: int) -> Period:
 
 
 async def use(client, number: int) -> None:
-    """Live until the 20th of a month, counted from January 2027, with usage on the 2nd and the 19th. Close the month before."""
+    """Live until the 20th of a month, counted from January 2027, with usage on the 2nd and the 19th.
+
+    Close the month before.
+    """
     await client.advance_clock(to=at(2027, number, 20))
     if 1 < number != 17:
         await client.close_bills(f"{at(2027, number - 1):%Y-%m}")
@@ -142,7 +147,9 @@ def site_of(business: Path, folder: Path, **settings: object) -> Site:
 
 @pytest.fixture
 async def site(business: Path, tmp_path: Path):
-    """On 12 May 2028: everything is kept from April 2027, days from February 2028, and changes count from 12 March."""
+    """On 12 May 2028: everything is kept from April 2027, days from February 2028, and changes count from 12
+    March.
+    """
     async with site_of(business, tmp_path / "site", **RETAIN) as site:
         await site.client.advance_clock(days=2)
         yield site
@@ -407,7 +414,8 @@ async def test_what_is_needed_holds_retention_back_and_status_says_so(business: 
     async with Site(tmp_path / "site") as site:
         await site.client.advance_clock(days=2)
         assert (await status(site))["retention"] == (
-            "off; keeps days from 2027-06 and everything from 2027-04; changes before 2027-07-11T00:00:00Z are refused"
+            "off; keeps days from 2027-06 and everything from 2027-04; changes before 2027-07-11T00:00:00Z "
+            "are refused"
         )
         assert (await site.client.ingest(Event("acme", "jobs", 1, at(2027, 8, 5)))).ok
 

@@ -1,4 +1,6 @@
-"""The setting `roles_port` lets clients outside the machine of `tallymark dev` reach the query node and the alerts role."""
+"""The setting `roles_port` lets clients outside the machine of `tallymark dev` reach the query node and the
+alerts role.
+"""
 
 import contextlib
 import socket

@@ -102,7 +102,9 @@ def test_a_correction_is_refused_with_a_load_that_is_sealed(client, code):
 
 @pytest.mark.parametrize(("day", "is_sealed"), [(14, True), (16, False)])
 def test_an_account_with_a_billing_day_has_its_own_sealed_months(client, code, day, is_sealed):
-    """Months that have ended by the 20th are sealed: the account's until the 15th, and the calendar's until the 1st."""
+    """Months that have ended by the 20th are sealed: the account's until the 15th, and the calendar's until
+    the 1st.
+    """
     client.accounts.set_billing(code, day=15, time_zone="UTC", since=(EARLIER - dt.timedelta(days=90)).date())
     stage(client, code, EARLIER.replace(day=day))
     seal(client, code, NOW - EARLIER.replace(day=20))

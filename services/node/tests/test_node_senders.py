@@ -80,7 +80,9 @@ def client(server):
 
 
 def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_path):
-    """Usage arrives, also that of accounts whose customer is loaded later; and a sender that is made again repeats nothing."""
+    """Usage arrives, also that of accounts whose customer is loaded later; and a sender that is made again
+    repeats nothing.
+    """
     account, url = stripe
     client.metrics.create(MetricSchema(code="gb", agg_type=AggType.SUM, decimals=2))
     events = [("cus_1", 150, 5), ("cus_1", 100, 5), ("acme", 25, 3), ("cus_1", 7, 20)]
@@ -125,7 +127,9 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
 
 
 def test_usage_is_reported_again_where_a_correction_moves_it(client, stripe):
-    """From one hour to another, while the account's sum stays: by an amended event, and by a file's next version."""
+    """From one hour to another, while the account's sum stays: by an amended event, and by a file's next
+    version.
+    """
     account, url = stripe
     client.metrics.create(MetricSchema(code="moved", agg_type=AggType.SUM))
     first, second, third = (NOW_NS - hours * HOUR for hours in (60, 58, 55))
@@ -174,7 +178,10 @@ def test_an_amount_is_reported_hour_by_hour_without_losing_fractions(client, str
 
 
 def test_reports_are_settled_by_hand(client, stripe, monkeypatch):
-    """Not while the sender asks for their answers. A report that the address has taken may be missing all the same, and is made anew."""
+    """Not while the sender asks for their answers.
+
+    A report that the address has taken may be missing all the same, and is made anew.
+    """
     account, url = stripe
     client.metrics.create(MetricSchema(code="calls"))
     client.ingest([Event("cus_9", "calls", timestamp=NOW_NS - HOUR) for _ in range(3)])

@@ -26,7 +26,9 @@ pytestmark = pytest.mark.ci
 
 @pytest.fixture(scope="module")
 def client(server):
-    """Return a client of a server on which `calls` and `tokens` draw on `credits`, of which each account has 8,000."""
+    """Return a client of a server on which `calls` and `tokens` draw on `credits`, of which each account has
+    8,000.
+    """
     with Client(server) as found:
         found.metrics.create(MetricSchema(code="calls"))
         found.metrics.create(MetricSchema(code="free"))

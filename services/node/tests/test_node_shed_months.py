@@ -1,4 +1,6 @@
-"""Bills, adjustments and limits of months that the ledger has shed to month files, on a server with a test clock."""
+"""Bills, adjustments and limits of months that the ledger has shed to month files, on a server with a test
+clock.
+"""
 
 import pytest
 
@@ -11,7 +13,10 @@ pytestmark = pytest.mark.ci
 
 @pytest.fixture
 async def shed(site):  # noqa: F811
-    """A restarted site in December. Of 100 a month, acme has used 20 in May, and 130 in each month until September."""
+    """A restarted site in December.
+
+    Of 100 a month, acme has used 20 in May, and 130 in each month until September.
+    """
     await site.client.plans.create(Plan("pro", {"api": Allowance(100, limit="soft", rollover=Rollover())}))
     await site.client.subscribe("acme", "pro")
     for month in range(5, 10):

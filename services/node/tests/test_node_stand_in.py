@@ -388,7 +388,10 @@ def class_of(library, name):
 
 
 def fits(library, value, kind):
-    """Return whether a value has a type of the library. An open enumeration must have one of its named values."""
+    """Return whether a value has a type of the library.
+
+    An open enumeration must have one of its named values.
+    """
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Literal:
         return value in arguments

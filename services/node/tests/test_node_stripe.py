@@ -1,4 +1,6 @@
-"""A server follows the stand-in for Stripe, and the fields that it reads are held to the types of Stripe's library."""
+"""A server follows the stand-in for Stripe, and the fields that it reads are held to the types of Stripe's
+library.
+"""
 
 import asyncio
 import contextlib

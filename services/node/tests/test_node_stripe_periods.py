@@ -407,7 +407,9 @@ async def test_a_change_from_before_the_raw_events_holds_as_early_as_possible(si
 
 
 async def followed_at_midnight(site, prices):
-    """Return a subscription that a release without anchors has followed, with 300 used, after an upgrade on 20 March."""
+    """Return a subscription that a release without anchors has followed, with 300 used, after an upgrade on
+    20 March.
+    """
     await site.start(follows=False)
     made = site.stripe.subscribe(site.stripe.customer(), prices, reference="acme")
     await site.client.senders.set_customers({"acme": made["customer"]})

@@ -85,7 +85,10 @@ async def _ready(monitor):
 
 
 async def test_telemetry_counts_events_and_queries_exactly(tmp_path):
-    """Three events are stored. A duplicate, a conflict and a rejection follow, then two queries and a failed one."""
+    """Three events are stored.
+
+    A duplicate, a conflict and a rejection follow, then two queries and a failed one.
+    """
     async with dev.running(_settings(tmp_path)) as node:
         monitor = node.monitor
         await _ready(monitor)
@@ -125,7 +128,8 @@ async def test_telemetry_counts_events_and_queries_exactly(tmp_path):
             # The log has a schema record and six events: rejected events have offsets, too.
             assert moved("tallymark_partition_log_end") == 7
             assert moved("tallymark_partition_high_watermark") == 7
-            # There are three ids. Two of them were repeated, and have two further entries each until a checkpoint.
+            # There are three ids. Two of them were repeated, and have two further entries each until a
+            # checkpoint.
             assert moved("tallymark_partition_remembered_ids") == 3 + 2 * 2
             assert moved("tallymark_store_sync_seconds_count") >= 1
             assert moved("tallymark_store_synced_bytes_total") > 0
@@ -261,7 +265,10 @@ async def test_each_role_has_its_own_telemetry(tmp_path):
 
 @pytest.mark.long
 async def test_telemetry_shows_leaders_and_the_lag_of_followers(tmp_path, caplog):
-    """One of three copies leads each partition. A store that stops logs the reason for each lost leadership."""
+    """One of three copies leads each partition.
+
+    A store that stops logs the reason for each lost leadership.
+    """
     names = ("s1", "s2", "s3")
 
     def settings(name, coordinator, **others):
@@ -330,7 +337,9 @@ async def test_telemetry_shows_leaders_and_the_lag_of_followers(tmp_path, caplog
 
 
 def test_a_gateway_is_ready_once_it_has_seen_every_leader():
-    """The gateway then stays ready while it knows one leader: one partition alone must not take it out of service."""
+    """The gateway then stays ready while it knows one leader: one partition alone must not take it out of
+    service.
+    """
     missing = [0, 1, 2]
     server = SimpleNamespace(leaderless=lambda: list(missing), core=SimpleNamespace(partition_count=3))
     monitor = Monitor(Settings(), ManualClock(), None, Readiness())

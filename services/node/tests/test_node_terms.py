@@ -1,4 +1,6 @@
-"""Paid terms on the test clock: what a business expects of anchors, trials, pauses and changes of subscriptions."""
+"""Paid terms on the test clock: what a business expects of anchors, trials, pauses and changes of
+subscriptions.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,7 @@
-"""Tracked events, local takes and queued settlements of the SDK, against a server. `tests/clients/rules` has the rules of all clients."""
+"""Tracked events, local takes and queued settlements of the SDK, against a server.
+
+`tests/clients/rules` has the rules of all clients.
+"""
 
 import asyncio
 import contextlib
@@ -42,7 +45,9 @@ LIMIT = 3_000
 
 @pytest.fixture(scope="module")
 def client(server):
-    """Return a client of a server with the metric `bytes`, and with `calls`, of which each account has `LIMIT`."""
+    """Return a client of a server with the metric `bytes`, and with `calls`, of which each account has
+    `LIMIT`.
+    """
     with Client(server) as found:
         found.metrics.create(MetricSchema(code="bytes", agg_type=AggType.SUM))
         found.metrics.create(MetricSchema(code="calls"))

@@ -53,7 +53,10 @@ def test_the_map_leads_every_account_to_this_gateway(client, server):
 
 
 def test_programs_put_their_metrics_at_every_start(client, server):
-    """A put adds what is new. It never fails because the metric is there, and never changes how the metric counts."""
+    """A put adds what is new.
+
+    It never fails because the metric is there, and never changes how the metric counts.
+    """
     first = metric("put", SUM, [dimension("region", "eu")], [("free", 100, 0)])
     assert client.ask(PUT, first) == (OK, b"")
     assert client.ask(PUT, first) == (OK, b"")
@@ -127,7 +130,10 @@ def test_a_repeated_request_counts_once(client):
 
 
 def test_events_without_a_metric_are_refused(client):
-    """If a part is stored, the answer has true numbers. If nothing is, it is an error, or the program would hear nothing."""
+    """If a part is stored, the answer has true numbers.
+
+    If nothing is, it is an error, or the program would hear nothing.
+    """
     client.ask(PUT, metric("known", SUM))
     assert client.ask(SYNC, events([event("unknown", 1)])) == (FAILED, b"")
     assert client.ask(SYNC, events([event("no code!", 1)])) == (FAILED, b"")
@@ -154,7 +160,9 @@ def test_large_requests_are_taken_and_larger_ones_read_over(client):
 
 
 def test_dimensions_filter_and_break_down(client):
-    """Texts that were cut within a character still match, and events outside the declared values are left out."""
+    """Texts that were cut within a character still match, and events outside the declared values are left
+    out.
+    """
     long = "ü" * 16  # 32 bytes, of which a schema keeps 31
     cut = long.encode()[:31]
     declared = struct.pack("<32sB3x256s", b"city", 9, b"ulm".ljust(32, b"\0") + cut)
@@ -226,7 +234,9 @@ def alert_of(record):
 
 
 def test_alerts_are_pushed_and_listed(client, server, monkeypatch):
-    """The client keeps the greatest offset, and asks from the next one on: no alert lies below, and old ones may repeat."""
+    """The client keeps the greatest offset, and asks from the next one on: no alert lies below, and old ones
+    may repeat.
+    """
     client.ask(PUT, metric("watched", SUM, thresholds=[("ten", 10, 0), ("more", 20, 0)]))
     began = time.time_ns()
     with UnimeterClient(server) as listener:

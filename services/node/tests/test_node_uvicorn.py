@@ -1,4 +1,6 @@
-"""Streams of FastAPI under uvicorn that end without unwinding: the process kills itself, or the generator is abandoned."""
+"""Streams of FastAPI under uvicorn that end without unwinding: the process kills itself, or the generator is
+abandoned.
+"""
 
 import asyncio
 import contextlib
@@ -41,7 +43,10 @@ def balance(client, account):
 
 @contextlib.contextmanager
 def no_collections(*, is_enabled):
-    """Keep Python from collecting garbage by itself. The client may still do so if the collector is enabled."""
+    """Keep Python from collecting garbage by itself.
+
+    The client may still do so if the collector is enabled.
+    """
     thresholds = gc.get_threshold()
     gc.set_threshold(0) if is_enabled else gc.disable()
     try:
@@ -126,7 +131,9 @@ def test_a_worker_that_kills_itself_after_sigterm_stores_its_usage_and_holds_not
     [("plain", False), ("plain", True), ("asynchronous", True), ("plain, begun in the endpoint", False)],
 )
 async def test_a_block_in_a_generator_ends_after_a_hang_up(client, server, form, has_middleware):
-    """The cancellation comes outside a plain generator, and behind `app.middleware` also outside an asynchronous one."""
+    """The cancellation comes outside a plain generator, and behind `app.middleware` also outside an
+    asynchronous one.
+    """
     app, account = FastAPI(), f"{form} {has_middleware}"
     if has_middleware:
         app.middleware("http")(lambda request, call_next: call_next(request))

@@ -1,4 +1,6 @@
-"""Calls of `take` whose callers were told no for lack of an answer: nothing of them counts, whether the service had stored it or not."""
+"""Calls of `take` whose callers were told no for lack of an answer: nothing of them counts, whether the
+service had stored it or not.
+"""
 
 import asyncio
 
@@ -73,7 +75,9 @@ async def _totals(client, account):
 
 
 async def test_a_stored_event_is_taken_back(server):
-    """The total, its groups, the second metric and the allowance are as if the call had never come; other events stay."""
+    """The total, its groups, the second metric and the allowance are as if the call had never come; other
+    events stay.
+    """
     async with AsyncClient([server]) as client, AsyncClient([server]) as other:
         await other.ingest([Event("acme", "tokens", 5), Event("acme", "tokens", 3)])
         before = await _totals(other, "acme")
@@ -138,7 +142,9 @@ async def test_a_receipt_that_comes_with_the_deadline_is_the_answer(server):
 
 
 async def test_an_event_that_comes_too_late_is_not_stored(server):
-    """A leader that gets the request after its caller was told no doesn't store the event, also where the client is gone."""
+    """A leader that gets the request after its caller was told no doesn't store the event, also where the
+    client is gone.
+    """
     async with AsyncClient([server]) as client:
         await client.entitlement("late", "credits")
         ahead_ns = int((unanswered.LATE_S + 0.5) * 1e9)
@@ -177,7 +183,9 @@ async def test_only_the_sender_takes_back(server):
 
 @pytest.mark.parametrize(("account", "is_cancelled"), [(4711, False), (4713, True)])
 async def test_an_earlier_attempt_does_not_count_once_a_later_one_is_refused(server, account, is_cancelled):
-    """The first request is still on its way when the second one under its id is told no; then it comes, and there is room."""
+    """The first request is still on its way when the second one under its id is told no; then it comes, and
+    there is room.
+    """
     async with AsyncClient([server]) as client, AsyncClient([server]) as other:
         assert await other.take(account, "tokens", 50)
         request, kept = client._gateways.link.request, []
@@ -224,7 +232,9 @@ async def test_an_event_does_not_count_where_every_call_was_told_no(server):
 
 
 async def test_an_allowed_event_that_was_voided_does_not_come_back(server):
-    """The service has stored the event, its caller decides for yes, and the job fails before the client has learnt that."""
+    """The service has stored the event, its caller decides for yes, and the job fails before the client has
+    learnt that.
+    """
     async with AsyncClient([server]) as client, AsyncClient([server]) as other:
         _deaf(client)
         assert await client.take("failed", "tokens", 7, id="job", timeout=0.3, otherwise=True)

@@ -1,4 +1,6 @@
-"""The ledger posts the overage that nobody agreed to pay for a second time, and each interval keeps its own overage."""
+"""The ledger posts the overage that nobody agreed to pay for a second time, and each interval keeps its own
+overage.
+"""
 
 import contextlib
 import datetime as dt

@@ -1,4 +1,7 @@
-"""Stories of businesses over several years, most of them with retention. Their values were worked out by hand."""
+"""Stories of businesses over several years, most of them with retention.
+
+Their values were worked out by hand.
+"""
 
 import datetime as dt
 from functools import partial
@@ -34,7 +37,10 @@ class Business(Site):
     number = 0
 
     async def live(self, until: int, **usage: int) -> None:
-        """Live until the 20th of a month. On each 20th, the accounts in `usage` and a neighbour make calls."""
+        """Live until the 20th of a month.
+
+        On each 20th, the accounts in `usage` and a neighbour make calls.
+        """
         while self.number < until:
             self.number += 1
             await self.client.advance_clock(to=at(2027, self.number, 20, 12))

@@ -1,9 +1,9 @@
 """Executes queries that involve joined accounts.
 
-Stores don't know about joins. The query node therefore queries each account whose events count for another account, for the
-time range in which they do, and adds up the rows (`joined_rows`). A query over all accounts excludes the affected accounts from
-the stores' responses, and reads each of them this way. Every event is then in exactly one store response, however many events
-arrive in the meantime.
+Stores don't know about joins. The query node therefore queries each account whose events count for another
+account, for the time range in which they do, and adds up the rows (`joined_rows`). A query over all accounts
+excludes the affected accounts from the stores' responses, and reads each of them this way. Every event is
+then in exactly one store response, however many events arrive in the meantime.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class Reading(NamedTuple):
             lag=own.lag | plan.nonzero({answer.partition: answer.lag for answer in answers}),
             silence_ms=own.silence_ms
             | plan.nonzero({answer.partition: answer.silence_ms for answer in answers}),
-            # A partition says its order only once it has an event of the metric, and a statement must not depend on later events.
+            # A partition says its order only once it has an event of the metric, and a statement must not
+            # depend on later events.
             ordered={answer.partition: answer.ordered for answer in counted if answer.ordered is not None},
             loads=sorted({name for answer in answers for name in answer.loads}),
             log_ns=min([own.log_ns, *(answer.log_ns for answer in answers)]),
@@ -83,7 +84,9 @@ class JoinedReads:
     async def account(
         self, question: StoreTotals, owner: int, own: TotalsResult | None = None
     ) -> Reading | None:
-        """Return an account's totals; None where no join concerns the question. `own` is the store's answer to the question.
+        """Return an account's totals; None where no join concerns the question.
+
+        `own` is the store's answer to the question.
 
         Raises:
             InvalidRequestError: sets can't be united, or the answer has too many rows.
@@ -204,7 +207,8 @@ class JoinedReads:
                 spans.setdefault((piece.account_id, piece.span), []).append(piece)
         if sum(piece.row.stats.count for own in spans.values() for piece in own) > OPERATIONS_MAX:
             raise InvalidRequestError(
-                f"joined accounts have more than {OPERATIONS_MAX:,} events of {code!r} in the period, too many to count their "
+                f"joined accounts have more than {OPERATIONS_MAX:,} events of {code!r} in the period, too "
+                "many to count their "
                 "distinct values together: ask for a shorter period, or for each account alone",
                 code=ErrorCode.TOO_LARGE,
             )
@@ -239,8 +243,10 @@ class JoinedReads:
                 offset = page.next_offset
             if any(left.values()):
                 raise InvalidRequestError(
-                    f"the distinct values of {code!r} can't be counted for joined accounts together: raw events of the period are "
-                    "gone or erased, or came before their dimension values were declared. Ask for each account alone"
+                    f"the distinct values of {code!r} can't be counted for joined accounts together: raw "
+                    "events of the period are "
+                    "gone or erased, or came before their dimension values were declared. Ask for each "
+                    "account alone"
                 )
         return sets
 
@@ -297,7 +303,10 @@ class JoinedReads:
     async def sums(
         self, questions: list[StoreTotals], summed: plan.SummedRows
     ) -> tuple[list[StoreTotals], list[TotalsResult]]:
-        """Add the accounts that joins change to a sum. Return the questions for all other accounts, and the stores' answers."""
+        """Add the accounts that joins change to a sum.
+
+        Return the questions for all other accounts, and the stores' answers.
+        """
         first = questions[0]
         counts_accounts = len(first.buckets) == 1 and not first.group_by
         if self._aggregation.subtracts and not counts_accounts:

@@ -1,8 +1,8 @@
 """Merges the rows of several joined accounts into the rows of one account. Pure.
 
-Counts, sums, extremes and the latest value can be derived from each account's statistics. Sets can't, because accounts may
-share members. Their set operations are replayed together (`Members`), and the result is valid only if all raw events were
-available.
+Counts, sums, extremes and the latest value can be derived from each account's statistics. Sets can't, because
+accounts may share members. Their set operations are replayed together (`Members`), and the result is valid
+only if all raw events were available.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Query planning: which store gets which request, and how the responses are merged. Pure.
 
-An account lives in one partition, so a query about one account is one request; only queries over all accounts go to every
-partition and are merged. Named periods are resolved here, from the metric's time zone and the given time; the store then counts
-exactly the events whose event time is in the resolved range.
+An account lives in one partition, so a query about one account is one request; only queries over all accounts
+go to every partition and are merged. Named periods are resolved here, from the metric's time zone and the
+given time; the store then counts exactly the events whose event time is in the resolved range.
 """
 
 from __future__ import annotations
@@ -443,7 +443,10 @@ def alerts_end(partition: int, consistency: Consistency) -> StoreAlerts:
 
 
 def merge_alerts(request: QueryAlerts, asked: list[StoreAlerts], answers: list[AlertsResult]) -> AlertsPage:
-    """Return one page in order of time. A partition's cursor stops at its last returned alert, so none is skipped."""
+    """Return one page in order of time.
+
+    A partition's cursor stops at its last returned alert, so none is skipped.
+    """
     found: list[AlertRecord] = [alert for answer in answers for alert in answer.alerts]
     found.sort(key=lambda alert: (alert.triggered_at_ns, alert.partition, alert.position))
     if request.newest:

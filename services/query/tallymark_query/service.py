@@ -1,8 +1,8 @@
 """The query node: answers queries by sending requests to the stores that hold the relevant partitions.
 
-The node keeps only caches, which it updates from the coordinator: the metrics, the joins, and the stores to query
-(`tallymark_runtime.stores.requests`). `plan` interprets a query and merges the responses, `joined_reads` handles accounts that
-are affected by joins, and `bills` builds bills.
+The node keeps only caches, which it updates from the coordinator: the metrics, the joins, and the stores to
+query (`tallymark_runtime.stores.requests`). `plan` interprets a query and merges the responses,
+`joined_reads` handles accounts that are affected by joins, and `bills` builds bills.
 """
 
 from __future__ import annotations
@@ -157,7 +157,10 @@ class QueryService(HandlerBase):
     # ------------------------------------------------------------ calls
 
     def on_call_now(self, connection: ServerConnection, request_id: int, call: Call, deadline: float) -> bool:
-        """Pass on a question for a running total, and its answer, without a task. Return False if that isn't possible."""
+        """Pass on a question for a running total, and its answer, without a task.
+
+        Return False if that isn't possible.
+        """
         if type(call) is not QueryRealtime or self._passed_on >= PASSED_ON_MAX or _is_customer(connection):
             return super().on_call_now(connection, request_id, call, deadline)
         record = self._metrics.get(call.metric_code)
@@ -346,7 +349,8 @@ class QueryService(HandlerBase):
             if found is not None:
                 if call.by_part and call.alone is None:
                     raise InvalidRequestError(
-                        "the account is part of a join, and this client's release doesn't support joins: update the client",
+                        "the account is part of a join, and this client's release doesn't support joins: "
+                        "update the client",
                         code=ErrorCode.UNSUPPORTED_VERSION,
                     )
                 if not await self._is_same_metric(record, found.answers):
@@ -438,7 +442,10 @@ class QueryService(HandlerBase):
         raise offset_ahead(question.partition, question.from_position, end)
 
     async def _metric(self, code: str) -> MetricRecord:
-        """Return the metric with its units. If the node doesn't know it, look at the coordinator before raising an error."""
+        """Return the metric with its units.
+
+        If the node doesn't know it, look at the coordinator before raising an error.
+        """
         record = self._metrics.get(code)
         if record is None:
             record = await self._metrics.fetch(code)
@@ -451,8 +458,8 @@ class QueryService(HandlerBase):
     ) -> bool:
         """Return whether the answers of all partitions are about one metric, with the same loads.
 
-        A load begins to count in each partition by a record of its own, a moment apart. An answer in between would have the load for
-        some accounts only.
+        A load begins to count in each partition by a record of its own, a moment apart. An answer in between
+        would have the load for some accounts only.
 
         Raises:
             UnavailableError: a partition goes by other loads than the others until the call's time is over.
@@ -471,8 +478,8 @@ class QueryService(HandlerBase):
     ) -> bool:
         """Return whether all answers are about the metric that the question was planned for.
 
-        A code that was deleted and created again is another metric. In that case, update this cache, and give the
-        store time to learn the change by itself.
+        A code that was deleted and created again is another metric. In that case, update this cache, and give
+        the store time to learn the change by itself.
         """
         uids = {answer.metric_uid for answer in answers} - {0}
         if uids <= {record.uid}:
@@ -484,7 +491,10 @@ class QueryService(HandlerBase):
 
 
 async def _pause(why: str) -> None:
-    """Wait before a question is asked again. Raises UnavailableError, with `why`, where the call's time is over."""
+    """Wait before a question is asked again.
+
+    Raises UnavailableError, with `why`, where the call's time is over.
+    """
     if call_deadline() - asyncio.get_running_loop().time() < 4 * RETRY_S:
         raise UnavailableError(why)
     await asyncio.sleep(RETRY_S)

@@ -1,6 +1,6 @@
-"""Builds the document of a statement: an account's totals in a sealed period, or a line of a closed bill. Pure.
+"""Builds the document of a statement: an account's totals in a sealed period, or a line of a closed bill.
 
-The SDK adds the account's name and the digest.
+Pure. The SDK adds the account's name and the digest.
 """
 
 from __future__ import annotations
@@ -34,12 +34,14 @@ class ClosedLine(NamedTuple):
 def question_for(account: int, period: PeriodSpec, schema: MetricSchema) -> QueryTotals:
     """Return the question whose answer has all that a statement needs. Raises InvalidRequestError.
 
-    That answer has everything up to a record that is committed now. A second answer could come from a copy that is behind, so the total,
-    the lines and the proof that the period is sealed are all taken from the first.
+    That answer has everything up to a record that is committed now. A second answer could come from a copy
+    that is behind, so the total, the lines and the proof that the period is sealed are all taken from the
+    first.
     """
     if schema.grace_seconds is None:
         raise InvalidRequestError(
-            f"no closed bill has this line, and the periods of {schema.code!r} are never sealed, so late events may change it: "
+            f"no closed bill has this line, and the periods of {schema.code!r} are never sealed, so late "
+            "events may change it: "
             "close the bill, or set the metric's grace_seconds"
         )
     is_set = schema.aggregation.counts_distinct  # sets of groups overlap
@@ -135,7 +137,10 @@ def _dimensions(schema: MetricSchema, row: Row) -> dict[str, list[str]]:
 
 
 def sealed_after(record: MetricRecord, end_ns: int, own_ns: int) -> int:
-    """Return the time of the log after which the events before an instant are sealed. `own_ns` is `TotalsResult.sealed_ns`."""
+    """Return the time of the log after which the events before an instant are sealed.
+
+    `own_ns` is `TotalsResult.sealed_ns`.
+    """
     schema = record.schema
     assert schema.grace_seconds is not None, "the metric's periods are sealed"
     last = period_of(end_ns - 1, schema.period_type, schema.billing_cycle_day, record.zone)
@@ -153,12 +158,14 @@ def _check_sealed(record: MetricRecord, result: QueryResult, now_ns: int) -> Non
         )
     if result.log_ns <= sealed_ns < now_ns:
         raise UnavailableError(
-            "the log has no record from after the period's end and grace period: the cluster accepts no events at present, as before "
+            "the log has no record from after the period's end and grace period: the cluster accepts no "
+            "events at present, as before "
             "`tallymark cluster end-restore`"
         )
     if result.log_ns <= sealed_ns:
         raise InvalidRequestError(
-            f"the period is sealed from {from_ns(sealed_ns).isoformat(timespec='seconds')} on: late events count until then"
+            f"the period is sealed from {from_ns(sealed_ns).isoformat(timespec='seconds')} on: late events "
+            "count until then"
         )
 
 

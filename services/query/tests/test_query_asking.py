@@ -144,7 +144,9 @@ async def world() -> AsyncIterator[World]:
 
 @pytest.fixture
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have questions given up after a tenth of a call's time, so that the error arrives on a slow machine, too."""
+    """Have questions given up after a tenth of a call's time, so that the error arrives on a slow machine,
+    too.
+    """
     monkeypatch.setattr(asking_module, "MARGIN_S", 1_000.0)
     monkeypatch.setattr(asking_module, "MARGIN_SHARE", 0.9)
 
@@ -158,7 +160,9 @@ async def wait_until(condition: Any) -> None:
 
 
 async def test_the_leader_answers_unless_a_stale_answer_will_do(world: World) -> None:
-    """The leader answers, unless a stale answer is asked for: it comes from the followers in turn, with their lag."""
+    """The leader answers, unless a stale answer is asked for: it comes from the followers in turn, with their
+    lag.
+    """
     leader, *followers = world.stores
     for store in followers:
         store.lag = 40

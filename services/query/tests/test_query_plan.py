@@ -143,7 +143,9 @@ def test_a_running_total_is_one_row() -> None:
 
 
 def test_a_ranking_asks_everywhere() -> None:
-    """A ranking asks each partition for as many accounts as are wanted, because all of the best may be in one."""
+    """A ranking asks each partition for as many accounts as are wanted, because all of the best may be in
+    one.
+    """
     asked, period = plan.top(QueryTop("m", Period(5, 9), 7), SUM, NOW, COUNT)
     assert [question.partition for question in asked] == [0, 1, 2, 3]
     assert all(question.account_id is None and question.top == 7 for question in asked)
@@ -165,7 +167,9 @@ def test_a_ranking_asks_everywhere() -> None:
     ],
 )
 def test_the_best_of_all_partitions(agg: AggType, make: Any) -> None:
-    """The merged ranking is ordered by the metric's own aggregate, ties by account; accounts without one come last."""
+    """The merged ranking is ordered by the metric's own aggregate, ties by account; accounts without one come
+    last.
+    """
     record = metric(agg_type=agg)
     answers = [
         TotalsResult([Row(make(9), account_id=4), Row(make(1), account_id=2)], 10, 0),
@@ -255,7 +259,9 @@ def alert(partition: int, position: int, at: int) -> AlertRecord:
 
 
 def test_alerts_of_one_account_are_asked_of_its_partition() -> None:
-    """One account's alerts are asked of its partition, all alerts of every partition, each from its own position."""
+    """One account's alerts are asked of its partition, all alerts of every partition, each from its own
+    position.
+    """
     asked = plan.alerts(QueryAlerts(since={1: 5, 3: 7}), Partitioning(COUNT))
     assert [(question.partition, question.from_position) for question in asked] == [
         (0, 0),

@@ -31,7 +31,9 @@ MONTHS = [12 * 2026 + month for month in range(24)]
 
 
 class Cluster:
-    """The surroundings and the reader of reviews: one partition, in which a marked account is joined into another one."""
+    """The surroundings and the reader of reviews: one partition, in which a marked account is joined into
+    another one.
+    """
 
     def __init__(self, unadjusted: list[int]) -> None:
         self._rng = random.Random(1)

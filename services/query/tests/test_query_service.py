@@ -280,7 +280,9 @@ async def test_other_calls_are_refused(world: World) -> None:
 async def test_a_question_for_a_running_total_is_passed_on(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A question for a running total needs no task, up to a limit; after a retriable failure it gets one, and counts once."""
+    """A question for a running total needs no task, up to a limit; after a retriable failure it gets one, and
+    counts once.
+    """
     tasks: list[Any] = []
     answer = world.service.on_call
 

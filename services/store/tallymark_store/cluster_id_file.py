@@ -1,6 +1,7 @@
 """The CLUSTER file of a data directory, which holds the id of the cluster that the data belongs to.
 
-Metric uids and epochs are revisions of one coordinator. Under another coordinator the uids would refer to other metrics.
+Metric uids and epochs are revisions of one coordinator. Under another coordinator the uids would refer to
+other metrics.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
     """Check that a data directory belongs to this cluster; mark an empty directory as belonging to it.
 
     Raises:
-        UnavailableError: it belongs to another cluster, or the coordinator's state is gone; nothing was changed.
+        UnavailableError: it belongs to another cluster, or the coordinator's state is gone; nothing was
+            changed.
     """
     mark = cluster.cluster_id.encode()
     if not has_cluster(disk):

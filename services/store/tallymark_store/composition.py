@@ -1,4 +1,7 @@
-"""Wires a store's objects together. Each object is fully constructed from objects that were created before it."""
+"""Wires a store's objects together.
+
+Each object is fully constructed from objects that were created before it.
+"""
 
 from __future__ import annotations
 
@@ -189,7 +192,8 @@ def compose(
     home_threads = None
     if config.archive_url and ports.aside is None:
         home_threads = OwnThreads(_HOME_THREADS, "archive-home")
-    # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived events.
+    # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived
+    # events.
     has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
     must_archive = has_erased or bool(opened.cluster.moves)
     archiving = Archiving(drops_log=config.recycle or must_archive, has_erasure=has_erased)

@@ -16,8 +16,8 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a store process. Sizes are bytes."""
 
     node_id: str
-    # Constants of the cluster: its first store sets them. The flags say whether somebody has asked for these values, and so
-    # must hear of it where the cluster has others.
+    # Constants of the cluster: its first store sets them. The flags say whether somebody has asked for these
+    # values, and so must hear of it where the cluster has others.
     partition_count: int
     is_partition_count_set: bool = True
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS
@@ -42,8 +42,8 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     retention: Retention = Retention()
     lease_ttl_s: float = 2.0
     replication: ReplicaConfig | None = None  # None: times that follow from the lease
-    # Whether the log below the checkpoints is dropped, as far as the archive has its events, if there is an archive. Without
-    # one, the log is the only place that has raw events.
+    # Whether the log below the checkpoints is dropped, as far as the archive has its events, if there is an
+    # archive. Without one, the log is the only place that has raw events.
     recycle: bool = False
     copies_coordinator: bool = False  # whether the store keeps a copy of the coordinator's records (ADR 43)
 

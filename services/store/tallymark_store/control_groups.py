@@ -1,8 +1,8 @@
 """Finds the cgroup files that may limit this process's memory: those of its own control group and of all ancestor groups.
 
-A service manager or container engine gives each service its own group, somewhere below the root of a hierarchy. A limit on any
-ancestor applies to the process. A machine may use both cgroup versions: version 2 has one hierarchy, and version 1 has one for
-each kind of resource. See cgroups(7).
+A service manager or container engine gives each service its own group, somewhere below the root of a
+hierarchy. A limit on any ancestor applies to the process. A machine may use both cgroup versions: version 2
+has one hierarchy, and version 1 has one for each kind of resource. See cgroups(7).
 """
 
 from __future__ import annotations

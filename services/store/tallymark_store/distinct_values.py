@@ -1,7 +1,7 @@
 """Finds the distinct values of arrays by sorting.
 
-From numpy 2.3 on, `np.unique` and `np.union1d` hash their values first. For 50,000 account numbers that takes over 30 times as long
-as sorting them.
+From numpy 2.3 on, `np.unique` and `np.union1d` hash their values first. For 50,000 account numbers that takes
+over 30 times as long as sorting them.
 """
 
 from __future__ import annotations

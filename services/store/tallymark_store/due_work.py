@@ -1,4 +1,7 @@
-"""Does at once the work that time alone makes due in a store. A test clock asks for that; otherwise timers do the same (ADR 46)."""
+"""Does at once the work that time alone makes due in a store.
+
+A test clock asks for that; otherwise timers do the same (ADR 46).
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,8 @@ async def hand_over(store: Store) -> None:
 def _successor(replica: Replica, own_node: str) -> str:
     """Return the member that can lead best; "" where the leader hears of none.
 
-    A member whose clock and disk are fit goes first, then the one with most of the log, then the lowest node id.
+    A member whose clock and disk are fit goes first, then the one with most of the log, then the lowest node
+    id.
     """
     best, best_rank = "", (False, -1)
     for node_id, progress in sorted(replica.followers.items()):

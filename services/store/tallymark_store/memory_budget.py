@@ -1,7 +1,8 @@
 """Derives a store's memory limit from the `memory_bytes` setting, and divides the limit into shares.
 
-All state counts (`capacity.memory_use`). Each share covers one kind of state that can also be kept on disk, across all partitions.
-The shares divide the **room**: what the other state leaves of the limit, and at least an eighth of the limit.
+All state counts (`capacity.memory_use`). Each share covers one kind of state that can also be kept on disk,
+across all partitions. The shares divide the **room**: what the other state leaves of the limit, and at least
+an eighth of the limit.
 
     a half       cells and sets, including the memory overhead of their files (`checkpoints.spiller`)
     a quarter    remembered event ids, including the memory overhead of their files (`checkpoints.id_budget`)
@@ -11,8 +12,8 @@ The shares divide the **room**: what the other state leaves of the limit, and at
 
 Memory freed by spilling is reused for new data: the process stops growing, but does not shrink.
 
-When the state that can't spill nears the limit, the store refuses new accounts and values (`capacity.rules`), because a process that
-ran out of memory would run out again at every start.
+When the state that can't spill nears the limit, the store refuses new accounts and values (`capacity.rules`),
+because a process that ran out of memory would run out again at every start.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def available(limits: Sequence[str]) -> int:
 def machine_memory() -> tuple[int, int]:
     """Return the memory in use, without cached files, and the memory that there is.
 
-    In a container these are the container's. Otherwise they are the process's use, or 0 if the system doesn't tell, and the machine's size.
+    In a container these are the container's. Otherwise they are the process's use, or 0 if the system doesn't
+    tell, and the machine's size.
     """
     return memory_use(own_memory_limit_files(), process_facts("status"))
 
@@ -84,7 +86,8 @@ def warning_of(setting: int) -> str:
     if memory is None or memory >= SMALL_BYTES:
         return ""
     return (
-        f"memory_bytes is {setting}: this little memory makes everything slow, because nearly all data is spilled; set at "
+        f"memory_bytes is {setting}: this little memory makes everything slow, because nearly all data is "
+        "spilled; set at "
         f"least {SMALL_BYTES} (16 MiB), 0 for half of the machine's memory, or {UNBOUNDED} for no limit"
     )
 

@@ -1,7 +1,7 @@
 """The lifecycle of one store: startup, request handling and shutdown.
 
-Everything machine-specific is injected through `Ports`, so the same object runs behind real sockets (`service.StoreService`)
-and in a simulation.
+Everything machine-specific is injected through `Ports`, so the same object runs behind real sockets
+(`service.StoreService`) and in a simulation.
 """
 
 from __future__ import annotations
@@ -164,7 +164,8 @@ class StoreNode:
         self._has_started = True
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
             ports.report(
-                "a restore was not ended: periods that were open at the backup are not sealed. Resend the events from after the "
+                "a restore was not ended: periods that were open at the backup are not sealed. Resend the "
+                "events from after the "
                 "backup, then run `tallymark cluster end-restore`"
             )
 
@@ -190,7 +191,8 @@ class StoreNode:
         except TimeoutError:
             reasons = [f"partition {number}: {store.replicas[number].why}" for number in waiting()]
             raise UnavailableError(
-                f"not every partition has a leader: {'; '.join(reasons) or 'the partitions are not assigned to stores yet'}"
+                "not every partition has a leader: "
+                f"{'; '.join(reasons) or 'the partitions are not assigned to stores yet'}"
             ) from None
 
     def needs_recovery(self) -> bool:
@@ -206,7 +208,10 @@ class StoreNode:
         self.parts.store.tail.close()
 
     async def take_last_checkpoints(self) -> None:
-        """Take the checkpoints that shorten the next start. Other stores must still be able to reach this one."""
+        """Take the checkpoints that shorten the next start.
+
+        Other stores must still be able to reach this one.
+        """
         if self.parts is not None and self._has_started and not self.failed.is_set():
             await self.parts.checkpointer.take_at_stop()
 

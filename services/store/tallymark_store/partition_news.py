@@ -1,8 +1,8 @@
 """Forwards changes of the coordinator's partition records to the local replicas.
 
-This module validates each leader key that this store created: its epoch must be higher than every epoch that the partition's
-log has seen. Otherwise the coordinator's state was lost, and the partition is not served until an operator restores that state
-or raises the epoch base.
+This module validates each leader key that this store created: its epoch must be higher than every epoch that
+the partition's log has seen. Otherwise the coordinator's state was lost, and the partition is not served
+until an operator restores that state or raises the epoch base.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class PartitionNews:
         if epoch:
             self._requests.delete(partition, epoch)
             if epoch >= self._requests.epoch_base:
-                # The replica hears nothing: revisions rise with each attempt, and would pass `seen` in the end.
+                # The replica hears nothing: revisions rise with each attempt, and would pass `seen` in the
+                # end.
                 self._refuse(partition, epoch, seen)
                 return
             # The epoch base was raised while the key was created: another attempt gets a higher epoch.
@@ -91,7 +92,8 @@ class PartitionNews:
 
     def _refuse(self, partition: int, epoch: int, seen: int) -> None:
         message = (
-            f"partition {partition}: the leader key has epoch {epoch}, but the log had seen {seen}: the coordinator's "
+            f"partition {partition}: the leader key has epoch {epoch}, but the log had seen {seen}: the "
+            "coordinator's "
             f"state was lost; with etcd, run `tallymark cluster recover`; otherwise restore a backup"
         )
         _log.critical("%s", message)

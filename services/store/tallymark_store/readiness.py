@@ -11,7 +11,8 @@ _NAMED_MAX = 3  # partitions that a sentence names
 def store_problem(store: Store | None) -> str:
     """Return why some copy of a store neither leads nor has caught up with a leader; "" where there is no such copy.
 
-    A rolling upgrade stops the next store as soon as this store is ready, and then each commit needs this store's copies.
+    A rolling upgrade stops the next store as soon as this store is ready, and then each commit needs this
+    store's copies.
     """
     if store is None:
         return "is starting"

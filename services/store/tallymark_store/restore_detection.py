@@ -1,10 +1,10 @@
 """Detects a data directory that is older than what the store recorded at the coordinator.
 
 Each start of the store increments its life number, first on disk and then at the coordinator.
-`HostedReplicas.save_watermarks` also increments it periodically. A disk with a lower number than the coordinator's was therefore
-restored from a backup, or is an old disk that was attached again. It lacks records that its replicas acknowledged later, and
-other stores may rely on those records. Such replicas are discarded and rebuilt. A partition's only replica continues as it is,
-with a new history.
+`HostedReplicas.save_watermarks` also increments it periodically. A disk with a lower number than the
+coordinator's was therefore restored from a backup, or is an old disk that was attached again. It lacks
+records that its replicas acknowledged later, and other stores may rely on those records. Such replicas are
+discarded and rebuilt. A partition's only replica continues as it is, with a new history.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ async def begin_life(
             is_assigned_alone = wish is not None and decode_value(Assignment, wish).nodes == (node_id,)
             if is_assigned_alone and _is_only_copy(number, own, found, foundings):
                 report(
-                    f"partition {number}: the data directory is older than this store's record at the coordinator; there is no "
+                    f"partition {number}: the data directory is older than this store's record at the "
+                    "coordinator; there is no "
                     f"other replica, so the events that were acknowledged later are lost"
                 )
                 put_back.append(number)

@@ -1,7 +1,7 @@
 """The store process: a `StoreNode` behind real sockets.
 
-The socket is bound first, because its address is announced to other stores. Until the store is ready, it accepts only messages
-from other stores and calls to the coordinator, if this process hosts it.
+The socket is bound first, because its address is announced to other stores. Until the store is ready, it
+accepts only messages from other stores and calls to the coordinator, if this process hosts it.
 """
 
 from __future__ import annotations
@@ -121,7 +121,10 @@ class StoreService(HandlerBase):
         await self.node.start(self.address)
 
     async def close(self) -> None:
-        """Hand the leaderships over, take checkpoints, answer the requests under way, sync the log, stop. Call it once."""
+        """Hand the leaderships over, take checkpoints, answer the requests under way, sync the log, stop.
+
+        Call it once.
+        """
         await self.node.hand_over()
         await self.node.take_last_checkpoints()
         await self._server.close()
@@ -131,7 +134,10 @@ class StoreService(HandlerBase):
         await self._nodes.close()
 
     def _pause_reading(self, paused: bool) -> None:
-        """Pause the gateways, or let them go on. Other stores are never paused: the backlog needs their acknowledgements."""
+        """Pause the gateways, or let them go on.
+
+        Other stores are never paused: the backlog needs their acknowledgements.
+        """
         self._is_paused = paused
         for connection in self._gateways:
             if paused:
@@ -223,7 +229,8 @@ async def serve(
         rng: for ids.
         report: takes sentences for the operator: what lasts long, or needs attention.
         hosted: answers calls to the coordinator, where this process or its parent hosts it.
-        lease_coordinator: makes a connection for the lease alone, which a thread then renews; None: the event loop does.
+        lease_coordinator: makes a connection for the lease alone, which a thread then renews; None: the event
+            loop does.
         guard: what the store asks of its callers.
         moving: says when the cluster is closed for a move.
         secrets: returns the cluster secrets, for the store's copy of the coordinator's records.

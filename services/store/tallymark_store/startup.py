@@ -1,7 +1,8 @@
 """The first phase of startup: locks the data directory, checks it against the coordinator, and recovers it.
 
-During this phase the store answers no requests, and writes only its own files and its life number (`restore_detection`).
-If the coordinator is being recovered, the phase lasts until that is done (`coordinator_copy.recovery`).
+During this phase the store answers no requests, and writes only its own files and its life number
+(`restore_detection`). If the coordinator is being recovered, the phase lasts until that is done
+(`coordinator_copy.recovery`).
 """
 
 from __future__ import annotations
@@ -71,7 +72,8 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
     """Open a store's data directory. Close its `resources` at the end.
 
     Raises:
-        UnavailableError: the directory is of another cluster, another store has this node's name, or a file is missing.
+        UnavailableError: the directory is of another cluster, another store has this node's name, or a file
+            is missing.
         DiskError: the disk refuses, or another process has the directory.
     """
     with contextlib.ExitStack() as resources:
@@ -96,7 +98,8 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
         if file.is_new and any(recovered.wal.log_end(number) for number in recovered.wal.partitions):
             # With a new file in its place, the next start would take these copies for removed ones.
             raise UnavailableError(
-                f"the store's data has no file {REPLICAS}, though its log has records: the epochs that its replicas promised are "
+                f"the store's data has no file {REPLICAS}, though its log has records: the epochs that its "
+                "replicas promised are "
                 f"not known; {HOW_TO_REFILL}",
                 retriable=False,
             )
@@ -174,8 +177,8 @@ async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[i
 async def check_revision(coordinator: Coordinator, partitions: Iterable[Partition], *, marks: bool) -> None:
     """Refuse a coordinator that has seen less than the log: its state was lost, or restored from a backup.
 
-    Revisions only rise. So uids that such a coordinator gives to new metrics stand for other metrics in the log.
-    With `marks`, the other roles are told: the log is known to be of the coordinator's cluster.
+    Revisions only rise. So uids that such a coordinator gives to new metrics stand for other metrics in the
+    log. With `marks`, the other roles are told: the log is known to be of the coordinator's cluster.
 
     Raises:
         UnavailableError: it has seen less, or can't be reached.
@@ -188,7 +191,8 @@ async def check_revision(coordinator: Coordinator, partitions: Iterable[Partitio
         if marks:
             await mark_outdated(coordinator, next(iter(now.results[0]), None))
         raise UnavailableError(
-            f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's state was "
+            f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's "
+            "state was "
             f"lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise restore a backup",
             retriable=False,
         )
@@ -207,12 +211,15 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
     """Report settings that the cluster ignores, as it was created with others."""
     if config.is_partition_count_set and cluster.partition_count != config.partition_count:
         ports.report(
-            f"this cluster was created with {cluster.partition_count} partitions, and keeps them: the setting "
-            f"of {config.partition_count} is ignored; `tallymark cluster move` gives a cluster more partitions"
+            f"this cluster was created with {cluster.partition_count} partitions, and keeps them: the "
+            "setting "
+            f"of {config.partition_count} is ignored; `tallymark cluster move` gives a cluster more "
+            "partitions"
         )
     if config.is_dedup_window_set and cluster.dedup_window_ns != config.dedup_window_ns:
         ports.report(
-            f"this cluster was created to remember event ids for {cluster.dedup_window_ns // 10**9} s, and keeps that window: "
+            f"this cluster was created to remember event ids for {cluster.dedup_window_ns // 10**9} s, and "
+            "keeps that window: "
             f"the setting of {config.dedup_window_ns // 10**9} s is ignored"
         )
 
@@ -220,8 +227,8 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
 async def _wait_for_namesake(config: StoreConfig, coordinator: Coordinator, disk: Disk) -> None:
     """With an empty data directory, wait until no store of this name is registered.
 
-    The registration of a process that has died ends with its lease. A process that lives would lose its partitions to this
-    one.
+    The registration of a process that has died ends with its lease. A process that lives would lose its
+    partitions to this one.
 
     Raises:
         UnavailableError: another store has the name.
@@ -233,7 +240,8 @@ async def _wait_for_namesake(config: StoreConfig, coordinator: Coordinator, disk
     while await coordinator.get(key) is not None:
         if asyncio.get_running_loop().time() > deadline:
             raise UnavailableError(
-                f"the partitions of the node {config.node_id!r} are led by another store with the same name: give "
+                f"the partitions of the node {config.node_id!r} are led by another store with the same name: "
+                "give "
                 f"this store a different node_id",
                 retriable=False,
             )
@@ -244,7 +252,8 @@ def _open_replicas(disk: Disk) -> ReplicasFile:
     try:
         return ReplicasFile(disk, threading.Lock())
     except ReplicasFileError as error:
-        # Nobody knows what the copies here have promised: all of them must begin anew, or the file be restored.
+        # Nobody knows what the copies here have promised: all of them must begin anew, or the file be
+        # restored.
         raise UnavailableError(f"{error}; {HOW_TO_REFILL}", retriable=False) from error
 
 

@@ -1,9 +1,10 @@
 """A store's telemetry: its log, its partitions and the events that it judged.
 
-The values are read from the store's components at each scrape. There are none until the data directory is open.
+The values are read from the store's components at each scrape. There are none until the data directory is
+open.
 
-If a leader fails before it commits an event, the next leader may judge the event again, and both count it. Use these values for
-monitoring, not for invoices.
+If a leader fails before it commits an event, the next leader may judge the event again, and both count it.
+Use these values for monitoring, not for invoices.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ _PARTITION = ("partition",)
 CHANGES: Final[tuple[LeadershipChange, ...]] = ("gained", "lost", "failed")
 
 APPENDS = Family("tallymark_store_appends_total", "counter", "Payloads judged as leader.")
-# `outcome` is "stored", "repeat" (the event's chunk was in the log already), or the reason why an event was not stored.
+# `outcome` is "stored", "repeat" (the event's chunk was in the log already), or the reason why an event was
+# not stored.
 EVENTS = Family(
     "tallymark_store_events_total",
     "counter",

@@ -279,7 +279,9 @@ class Cluster:
         return answer.stats.count
 
     async def check_digests(self, partition: int = 0) -> PartitionStatus:
-        """Check that all copies of the partition have the same state, and that it equals a count of their logs."""
+        """Check that all copies of the partition have the same state, and that it equals a count of their
+        logs.
+        """
         found = await self._digests(partition)
         async with asyncio.timeout(WAIT_S):
             while len({status.applied for status in found}) > 1:  # the leader wrote newer rules meanwhile

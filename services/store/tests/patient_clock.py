@@ -13,9 +13,10 @@ LATE_NS = 100_000_000  # so much of a hold-up counts
 class PatientClock:
     """The machine's clocks, without hold-ups of the loop in the monotonic time.
 
-    On a busy machine a loop with several stores can stand still for longer than their leases last. No store could
-    renew its lease in that time, and the coordinator's twin would end all of them. So the time of leases stops, too.
-    A beat on the loop shows that the loop runs. Call `start` on the loop; the clock goes on as the machine's until then.
+    On a busy machine a loop with several stores can stand still for longer than their leases last. No store
+    could renew its lease in that time, and the coordinator's twin would end all of them. So the time of
+    leases stops, too. A beat on the loop shows that the loop runs. Call `start` on the loop; the clock goes
+    on as the machine's until then.
     """
 
     def __init__(self) -> None:

@@ -69,7 +69,8 @@ def build_payload(
 
     Args:
         events: from `event`, in order.
-        chunks: (producer id, sequence, first_sent_ns, event count) per chunk; one chunk of everything by default.
+        chunks: (producer id, sequence, first_sent_ns, event count) per chunk; one chunk of everything by
+            default.
         plain: never leave a column out or write it as a constant.
         flags: of every chunk.
     """

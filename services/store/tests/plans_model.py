@@ -1,6 +1,8 @@
-"""An account under a feature with books, in plain Python: the rules of docs/reference/features.md for accounts without a billing day, in UTC.
+"""An account under a feature with books, in plain Python: the rules of docs/reference/features.md for
+accounts without a billing day, in UTC.
 
-The model keeps every window for ever, and looks at the marks at every instant at which a window or a grant begins or ends.
+The model keeps every window for ever, and looks at the marks at every instant at which a window or a grant
+begins or ends.
 """
 
 from __future__ import annotations
@@ -78,7 +80,8 @@ class Account:
         self.alerts: list[Alert] = []
         self.count = 0  # of events that were used
         self._armed: set[str] = set()
-        self._seen = None  # at the last review: its instant, the percent, what was left, and the start of the newest window
+        # at the last review: its instant, the percent, what was left, and the start of the newest window
+        self._seen = None
 
     def in_force(self, time_ns, count=None):
         """Return the grants of an instant, of the first `count` ones, in the order in which they are used up."""
@@ -198,7 +201,9 @@ class Account:
 
 
 class RecountedAccount(Account):
-    """An account from rules 12 on: months and balances follow from the events by their own times, whatever the order of their arrival."""
+    """An account from rules 12 on: months and balances follow from the events by their own times, whatever
+    the order of their arrival.
+    """
 
     def __init__(self, feature: Feature, created_ns=0):
         super().__init__(feature)

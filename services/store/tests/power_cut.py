@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Any
 
-# The calls that change a disk's content. A power cut at any other call has the effect of a cut at the next change.
+# The calls that change a disk's content. A power cut at any other call has the effect of a cut at the next
+# change.
 CHANGES = frozenset({"create", "write", "write_sync", "sync", "truncate", "rename", "remove", "sync_dir"})
 
 
@@ -14,7 +15,9 @@ class CrashAt(Exception):
 
 
 class CountingDisk:
-    """A disk that loses power at its n-th call, of the folders and files it gives, too; `counted` names the calls."""
+    """A disk that loses power at its n-th call, of the folders and files it gives, too; `counted` names the
+    calls.
+    """
 
     def __init__(self, disk: Any, calls: list[int], counted: Container[str] | None = None) -> None:
         self._disk = disk

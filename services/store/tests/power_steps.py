@@ -8,10 +8,12 @@ _NEVER = 1 << 40
 
 
 def cut_power(work: Callable[[list[int]], None], *, samples: int | None) -> int:
-    """Do some work without a cut, and then again with a cut at one step after the other; return how many steps there are.
+    """Do some work without a cut, and then again with a cut at one step after the other; return how many
+    steps there are.
 
     Args:
-        work: gets what a `CountingDisk` takes: a list of the number of disk calls that are left until the power goes.
+        work: gets what a `CountingDisk` takes: a list of the number of disk calls that are left until the
+            power goes.
         samples: at so many steps, evenly spread; None: at every step.
     """
     calls = [_NEVER]

@@ -98,7 +98,10 @@ class Log:
         return None if self.reader is None else self.reader.view(self.manifest)
 
     def archive(self, rng: random.Random, end: int, disk: MemoryDisk | None = None) -> MemoryDisk:
-        """Archive the log below an offset in slices of random size. Merge some of them, and drop some of the log."""
+        """Archive the log below an offset in slices of random size.
+
+        Merge some of them, and drop some of the log.
+        """
         disk = disk or MemoryDisk()
         names = MetricNames(self.fold.schemas)
         files: list[ArchiveFile] = []

@@ -1,7 +1,8 @@
 """A small world around the pure replicas of one partition: network, disks, coordinator and clients in memory.
 
-Only the replication core is real here; the full simulator has the real log, judge and fold. Everything follows from
-the seed. A node's disk holds what its log was when its last sync began; a crash loses what came after.
+Only the replication core is real here; the full simulator has the real log, judge and fold. Everything
+follows from the seed. A node's disk holds what its log was when its last sync began; a crash loses what came
+after.
 """
 
 import heapq
@@ -132,7 +133,8 @@ class Node:
         if self.replica is None:
             return
         self.world.trace(
-            f"{self.name} crashes at log end {self.log.log_end}, disk {self.disk[0][-1].end if self.disk[0] else self.disk[1]}"
+            f"{self.name} crashes at log end {self.log.log_end}, disk "
+            f"{self.disk[0][-1].end if self.disk[0] else self.disk[1]}"
         )
         self.replica = None
 
@@ -223,7 +225,8 @@ class Node:
             return
         self.checkpoint = end, log.epoch_before(end), replica.memberships_below(end)[-1]
         start = self.world.rng.choice([r.end for r in log.records if r.end <= end])
-        # The disk's part of the log is dropped at once: a segment is removed once all its records are durable.
+        # The disk's part of the log is dropped at once: a segment is removed once all its records are
+        # durable.
         records, disk_start, disk_epoch = self.disk
         held = MemoryLog(records, start=disk_start, start_epoch=disk_epoch)
         if held.epoch_before(start) == log.epoch_before(start):
@@ -258,7 +261,8 @@ class Node:
         self.world.installed += 1
         self.log.reset(offer.offset, epoch=offer.last_epoch)
         self.generation += 1
-        # The new checkpoint counts once the emptied log is on disk (see `synced`), and the old one until then.
+        # The new checkpoint counts once the emptied log is on disk (see `synced`), and the old one until
+        # then.
         self.snapshot = offer.offset, offer.last_epoch, membership
         self.do(effects_of(self.replica.installed, offer.offset, membership, self.world.now))
 

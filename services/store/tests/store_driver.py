@@ -1,4 +1,6 @@
-"""A store without an event loop: partitions with their log and checkpoints on a `MemoryDisk`, driven step by step."""
+"""A store without an event loop: partitions with their log and checkpoints on a `MemoryDisk`, driven step by
+step.
+"""
 
 from __future__ import annotations
 

@@ -8,7 +8,10 @@ from .cluster_driver import Cluster
 
 
 async def test_a_hold_up_of_the_loop_costs_no_lease() -> None:
-    """The loop stands still for longer than a lease lasts, as on a busy machine. The leader goes on leading."""
+    """The loop stands still for longer than a lease lasts, as on a busy machine.
+
+    The leader goes on leading.
+    """
     cluster = Cluster(lease_ttl_s=0.3)
     await cluster.create()
     await cluster.start()

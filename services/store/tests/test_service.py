@@ -201,7 +201,10 @@ async def test_an_answer_comes_after_the_commit(world: World) -> None:
 
 
 async def test_a_log_that_is_ahead_of_the_clock_takes_new_events(world: World) -> None:
-    """The append times of a wrong clock stay. A chunk that is sent for the first time is not taken for an old repeat."""
+    """The append times of a wrong clock stay.
+
+    A chunk that is sent for the first time is not taken for an old repeat.
+    """
     await world.create()
     world.clock.wall_ns += HOUR
     async with world.life() as life:
@@ -254,7 +257,10 @@ async def test_a_chunk_counts_once_although_clocks_are_wrong(world: World, check
 async def test_a_chunk_that_a_checkpoint_lacks_is_not_taken_for_new(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A checkpoint of an older release may lack chunks. Their outcome is unknown until no client may retry them."""
+    """A checkpoint of an older release may lack chunks.
+
+    Their outcome is unknown until no client may retry them.
+    """
 
     def forgetful(partition: Partition, *args: Any, **named: Any) -> Any:
         manifest, state = judge_parts(partition, *args, **named)
@@ -395,7 +401,9 @@ async def test_a_new_metric_is_known_at_once(world: World) -> None:
 
 
 async def test_an_append_waits_for_the_metrics_that_its_gateway_knew(world: World) -> None:
-    """An event for a metric that was deleted and created again is judged by the new metric, once the gateway has seen it."""
+    """An event for a metric that was deleted and created again is judged by the new metric, once the gateway
+    has seen it.
+    """
     old = await world.create()
     async with world.life() as life:
         await life.append(ids(1), (1, 0))

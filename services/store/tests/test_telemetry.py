@@ -135,7 +135,10 @@ class _Archives(dict):
 
 
 def test_a_refused_archive_is_1_in_a_series_that_is_always_there():
-    """Each copy has a series with 0 or 1, also before anything is archived. There is none where archiving is off."""
+    """Each copy has a series with 0 or 1, also before anything is archived.
+
+    There is none where archiving is off.
+    """
     store = _store([_partition(0), _partition(1)], [_replica(Role.LEADER), _replica(Role.LEADER)])
     archiver = SimpleNamespace(counters=Counters(), archives=_Archives(), keeper=None)
     found = _figures(store, archiver=archiver, memory_bytes=1 << 30)
@@ -218,7 +221,9 @@ def test_a_change_of_leadership_is_counted_and_logged(caplog):
 
 
 def test_each_partition_has_its_positions_role_and_lag():
-    """A leader has the lag of its followers, never below 0; a follower has its own positions; both have a role."""
+    """A leader has the lag of its followers, never below 0; a follower has its own positions; both have a
+    role.
+    """
     leader = _replica(Role.LEADER, followers={"s2": 7, "s3": 12})
     follower = _replica(Role.FOLLOWER, leader="s2", followers={"s9": 1})
     found = _figures(_store([_partition(0, epoch=5), _partition(1, log_end=4)], [leader, follower]))
@@ -333,7 +338,10 @@ def test_a_store_is_ready_when_all_its_copies_lead_or_follow(replica, error, wor
 
 
 def test_many_problems_are_a_short_sentence():
-    """The sentence names the first partitions and counts the others. A store that is starting has a problem, too."""
+    """The sentence names the first partitions and counts the others.
+
+    A store that is starting has a problem, too.
+    """
     store = _store([_partition(number) for number in range(6)], [_replica(Role.FOLLOWER)] * 6)
     problem = store_problem(store)
     assert problem.startswith("partition 0 has no leader")

@@ -1,4 +1,7 @@
-"""Calls of a model, directly and by an agent of Pydantic AI. Arguments: a file with the manual's recipe, and the calls as (customer, model)."""
+"""Calls of a model, directly and by an agent of Pydantic AI.
+
+Arguments: a file with the manual's recipe, and the calls as (customer, model).
+"""
 
 import json
 import runpy

@@ -1,4 +1,7 @@
-"""A service with OpenTelemetry and nothing of Tallymark's. It answers the calls in its argument: (customer, tokens in, tokens out)."""
+"""A service with OpenTelemetry and nothing of Tallymark's.
+
+It answers the calls in its argument: (customer, tokens in, tokens out).
+"""
 
 import json
 import sys

@@ -1,8 +1,10 @@
-"""The rules of tracking and of local takes, as one table. `test_rules.py` runs it against the Python, JavaScript and Go clients.
+"""The rules of tracking and of local takes, as one table.
 
-A case is a list of steps: the name of a method of `Scene`, and its arguments. A step's argument `gives` is the result that it must have.
-`start` starts an application, whose options stay for the next one. The metric `calls` draws on the feature `api`, of which an account has
-`LIMIT`. The metric `bytes` has two decimals and no limit, and nobody has created `later`.
+`test_rules.py` runs it against the Python, JavaScript and Go clients. A case is a list of steps: the name of
+a method of `Scene`, and its arguments. A step's argument `gives` is the result that it must have. `start`
+starts an application, whose options stay for the next one. The metric `calls` draws on the feature `api`, of
+which an account has `LIMIT`. The metric `bytes` has two decimals and no limit, and nobody has created
+`later`.
 """
 
 LIMIT = 10_000
@@ -126,7 +128,8 @@ TRACKING = {
     ],
     "a running client sends its own files once an operator reassigns them": [
         START, track(1), FLUSH, AWAY, track(5), step("route", to="staging"), FLUSH, told("another cluster"), step("reassign", to="staging"), FLUSH,
-        step("total_is_within", of="staging", units=(5, 6), gives=True),  # Python doesn't record how much of a file is stored
+        # Python doesn't record how much of a file is stored
+        step("total_is_within", of="staging", units=(5, 6), gives=True),
     ],
     "a released file is for any cluster": [step("released_file"), START, FLUSH, total(7), CLOSE, EMPTY],
     "a settlement outlasts an outage and its process": [

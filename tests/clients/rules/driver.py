@@ -1,4 +1,6 @@
-"""An application for the table of cases: it makes the calls that it reads, a JSON object on each line, and answers each."""
+"""An application for the table of cases: it makes the calls that it reads, a JSON object on each line, and
+answers each.
+"""
 
 import contextlib
 import json

@@ -1,4 +1,6 @@
-"""Carries out the steps of `cases`: on an application in a process of its own, its outbox, and its way to two clusters."""
+"""Carries out the steps of `cases`: on an application in a process of its own, its outbox, and its way to two
+clusters.
+"""
 
 import asyncio
 import contextlib
@@ -76,7 +78,10 @@ class Route:
 
 
 class Scene:
-    """One run of a case. `clusters` has a node and an administrator's client for "production" and "staging"."""
+    """One run of a case.
+
+    `clusters` has a node and an administrator's client for "production" and "staging".
+    """
 
     def __init__(self, language, program, clusters, folder):
         self._language, self._program, self._clusters = language, program, clusters
@@ -196,7 +201,10 @@ class Scene:
         await self.take(20)
 
     async def is_refused_soon(self):
-        """Take so slowly that a share is never idle. Return whether a refusal comes before its usable time is over."""
+        """Take so slowly that a share is never idle.
+
+        Return whether a refusal comes before its usable time is over.
+        """
         for _ in range(15):
             if not await self.take(1):
                 return True

@@ -30,7 +30,8 @@ def go_driver(tmp_path_factory):
     folder = tmp_path_factory.mktemp("go")
     shutil.copy(HERE / "driver.go", folder)
     (folder / "go.mod").write_text(
-        f"module driver\n\ngo 1.22\n\nrequire tallymark v0.0.0\n\nreplace tallymark => {ROOT / 'clients/go'}\n"
+        "module driver\n\ngo 1.22\n\nrequire tallymark v0.0.0\n\nreplace tallymark => "
+        f"{ROOT / 'clients/go'}\n"
     )
     environment = os.environ | {"GOFLAGS": "-mod=mod", "GOPROXY": "off"}
     subprocess.run(

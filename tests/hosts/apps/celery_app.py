@@ -1,4 +1,8 @@
-"""Celery's tasks. As a program, it starts Redis and a worker, and turns HTTP requests into tasks. A reader that hangs up revokes its task."""
+"""Celery's tasks.
+
+As a program, it starts Redis and a worker, and turns HTTP requests into tasks. A reader that hangs up revokes
+its task.
+"""
 
 import os
 import subprocess

@@ -1,8 +1,10 @@
-"""Everything that is more than a plain event at once, with real processes that die: `PYTHONPATH=tests/integration python -m calls.at_once`.
+"""Everything that is more than a plain event at once, with real processes that die:
+`PYTHONPATH=tests/integration python -m calls.at_once`.
 
-Client processes send, take, reserve, grant, correct and load on many small accounts, while the service is killed, frozen and backed up.
-Then everything heals, and all accounts are compared with a model that knows what each caller was told; so is the newest backup, once it is
-restored. The program prints its figures. On a difference it ends with status 1, and keeps its folder.
+Client processes send, take, reserve, grant, correct and load on many small accounts, while the service is
+killed, frozen and backed up. Then everything heals, and all accounts are compared with a model that knows
+what each caller was told; so is the newest backup, once it is restored. The program prints its figures. On a
+difference it ends with status 1, and keeps its folder.
 
 `--cluster` has three stores and two gateways on etcd instead of one `tallymark dev` server.
 """

@@ -1,4 +1,6 @@
-"""What the service says at rest, compared with the notes of all calls: accounts, bills, alerts and reported usage."""
+"""What the service says at rest, compared with the notes of all calls: accounts, bills, alerts and reported
+usage.
+"""
 
 import asyncio
 import time
@@ -148,7 +150,10 @@ async def audit_bills(client: AsyncClient, bills: list[Bill], differences: Diffe
 async def audit_alerts(
     client: AsyncClient, seen: dict[str, Seen], receivers: Receivers, differences: Differences
 ) -> int:
-    """Compare the alerts with the events that raise them, and with what the webhook's receiver got. Return their number."""
+    """Compare the alerts with the events that raise them, and with what the webhook's receiver got.
+
+    Return their number.
+    """
     raised: Counter[tuple[tuple[int, int], str]] = Counter()
     ids, since, more = set(), None, True
     while more:
@@ -171,7 +176,10 @@ async def audit_alerts(
 async def audit_usage(
     client: AsyncClient, seen: dict[str, Seen], receivers: Receivers, differences: Differences
 ) -> int:
-    """Compare what the sender has reported with the events that count. Return the number of accounts' hours."""
+    """Compare what the sender has reported with the events that count.
+
+    Return the number of accounts' hours.
+    """
     wanted: dict[tuple[str, str], int] = defaultdict(int)
     for account, found in seen.items():
         for step in found.steps:

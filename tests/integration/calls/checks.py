@@ -1,7 +1,8 @@
 """Whether an account is as it has to be after the calls on it.
 
-The service lists the account's events. Each of them must come from a call that has happened or may have, and is there once; what a caller was
-told must be right at some moment of the call; and the service's totals and credits must be those of `calls_model`.
+The service lists the account's events. Each of them must come from a call that has happened or may have, and
+is there once; what a caller was told must be right at some moment of the call; and the service's totals and
+credits must be those of `calls_model`.
 """
 
 import itertools
@@ -12,7 +13,8 @@ from calls.client import NOTHING, REFUSED
 from calls.crew import Call
 from calls.model import GRANTS, SUMS, Account, Key, Register, Step, by_key, cost_of, name_of
 
-LATE_NS = 2_500_000_000  # for which a change may come after its caller has given up: the client's second, and a halted process's time
+# for which a change may come after its caller has given up: the client's second, and a halted process's time
+LATE_NS = 2_500_000_000
 
 
 class Seen(NamedTuple):
@@ -284,7 +286,9 @@ def _key(call: Call) -> Key | None:
 
 
 def check_credits(seen: Seen, rates: Register | None = None) -> Account:
-    """Check that the service's totals and credits are those of the account's events; return the account's model."""
+    """Check that the service's totals and credits are those of the account's events; return the account's
+    model.
+    """
     model = Account(seen.steps)
     for metric, total in seen.totals.items():
         assert total == model.total(metric), f"{metric}: {total}, by its events {model.total(metric)}"

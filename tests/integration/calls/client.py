@@ -1,7 +1,9 @@
-"""A client process: it makes the calls that come over a socket, all with one `AsyncClient`, and reports what it was told.
+"""A client process: it makes the calls that come over a socket, all with one `AsyncClient`, and reports what
+it was told.
 
-`python client.py SOCKET GATEWAYS API`: the abstract name of the socket, the gateways' addresses with commas, the URL of the HTTP API. An
-`Order` comes as a line of JSON, and an `Answer` goes back in the same form. The process can be killed at any moment.
+`python client.py SOCKET GATEWAYS API`: the abstract name of the socket, the gateways' addresses with commas,
+the URL of the HTTP API. An `Order` comes as a line of JSON, and an `Answer` goes back in the same form. The
+process can be killed at any moment.
 """
 
 import asyncio
@@ -159,7 +161,9 @@ class Caller:
 
 
 def is_promise(name: str, answer: Answer) -> bool:
-    """Return whether the client has yet to carry out what it has said: a yes without the service, or that nothing of a `take` counts."""
+    """Return whether the client has yet to carry out what it has said: a yes without the service, or that
+    nothing of a `take` counts.
+    """
     is_yes = (
         answer.outcome == DONE and name == "take" and answer.value["allowed"] and answer.value["is_certain"]
     )
@@ -167,7 +171,10 @@ def is_promise(name: str, answer: Answer) -> bool:
 
 
 def _is_busy(client: AsyncClient) -> bool:
-    """Return whether events of `take` calls wait to be stored, or to be taken back. Those that others need stay."""
+    """Return whether events of `take` calls wait to be stored, or to be taken back.
+
+    Those that others need stay.
+    """
     tracker, refused = client._tracker, client._unanswered._refused
     return bool(tracker and tracker.finished < tracker.appended) or not all(one.is_needed for one in refused)
 
@@ -193,7 +200,10 @@ async def carry_out(caller: Caller, order: Order) -> Answer:
 
 
 async def main(name: str, gateways: str, api: str) -> None:
-    """Serve orders until the other side closes the socket. Then the client closes as an application's does."""
+    """Serve orders until the other side closes the socket.
+
+    Then the client closes as an application's does.
+    """
     reader, writer = await asyncio.open_unix_connection(f"\0{name}", limit=_LINE_MAX)
 
     def tell(answer: Answer) -> None:

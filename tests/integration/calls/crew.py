@@ -1,7 +1,7 @@
 """Client processes that make calls when they are told to, and notes of what each call's caller was told.
 
-A call's time is that of this process: it begins before the order is sent, and ends once the answer is read. So the service has carried the
-call out within that time, if it was answered.
+A call's time is that of this process: it begins before the order is sent, and ends once the answer is read.
+So the service has carried the call out within that time, if it was answered.
 """
 
 import asyncio
@@ -30,8 +30,10 @@ class Call:
         outcome: DONE, NOTHING, REFUSED or OPEN, as `client.py` says.
         value: of the answer.
         error: of a refusal, its class and message.
-        began_ns, ended_ns: on the clock that the servers of this machine have; a call without an answer ends when its caller gives up.
-        is_kept: whether the client has carried out what it had said without the service, or taken back what a refused call may have stored.
+        began_ns, ended_ns: on the clock that the servers of this machine have; a call without an answer ends
+            when its caller gives up.
+        is_kept: whether the client has carried out what it had said without the service, or taken back what a
+            refused call may have stored.
         by: the process that made the call.
     """
 

@@ -1,7 +1,8 @@
 """Bills that several programs load, replace, apply, revert and discard at the same time.
 
-Each bill has a metric of its own, and the same few accounts. All rows of a version have the same value, which no other version has, so a total
-tells which versions it is made of: every account must have all rows of one version, or none.
+Each bill has a metric of its own, and the same few accounts. All rows of a version have the same value, which
+no other version has, so a total tells which versions it is made of: every account must have all rows of one
+version, or none.
 """
 
 import asyncio
@@ -53,7 +54,8 @@ class Bill:
     def _note(self, call: Call, value: int) -> None:
         """Take notice that a version was applied, or may have been; 0: that none counts.
 
-        A call that was sent again may be refused because its first attempt was carried out, and another change came after it.
+        A call that was sent again may be refused because its first attempt was carried out, and another
+        change came after it.
         """
         is_doubtful = call.outcome == REFUSED and "repeated" in call.value
         if call.may_have_happened or is_doubtful:
@@ -145,7 +147,10 @@ class Bill:
         return self.check_totals(rest, now_ns, now_ns, "at rest")
 
     def check_totals(self, totals: list[int], began_ns: int, ended_ns: int, what: object) -> int:
-        """Check that all accounts have all rows of a version that may have counted, or none. Return its value."""
+        """Check that all accounts have all rows of a version that may have counted, or none.
+
+        Return its value.
+        """
         values = set(totals) or {0}
         assert len(values) == 1, f"the accounts have several versions: {what}"
         (total,) = values

@@ -1,7 +1,8 @@
-"""What follows from the events of an account: its totals and credits. Plain Python, which knows of the service only what its answers say.
+"""What follows from the events of an account: its totals and credits.
 
-The events come in the order in which the service has stored them. So the simulator's model of an account says exactly what the account has
-left after each of them, whichever calls met.
+Plain Python, which knows of the service only what its answers say. The events come in the order in which the
+service has stored them. So the simulator's model of an account says exactly what the account has left after
+each of them, whichever calls met.
 """
 
 import itertools
@@ -35,7 +36,10 @@ class Step(NamedTuple):
 
     @property
     def key(self) -> Key:
-        """The identity of the event. An amended event has the tag of the one before it, but an id of its own."""
+        """The identity of the event.
+
+        An amended event has the tag of the one before it, but an id of its own.
+        """
         is_amended = str(self.id).startswith("amends ")
         return self.metric, self.id if is_amended else self.properties.get("tag", self.id)
 
@@ -146,7 +150,10 @@ class Account:
 
 
 def by_key(steps: list[Step]) -> dict[Key, list[Step]]:
-    """Return the events by their identity, the oldest first. New usage has that of the voided event whose id it came with."""
+    """Return the events by their identity, the oldest first.
+
+    New usage has that of the voided event whose id it came with.
+    """
     found: dict[Key, list[Step]] = defaultdict(list)
     keys: dict[Place, Key] = {}
     for step in sorted(steps, key=lambda step: step.place):

@@ -1,4 +1,6 @@
-"""Who gets what the service sends: a webhook's endpoint for alerts, and an address for usage that keeps what it got."""
+"""Who gets what the service sends: a webhook's endpoint for alerts, and an address for usage that keeps what
+it got.
+"""
 
 import asyncio
 import json

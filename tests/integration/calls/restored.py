@@ -1,4 +1,5 @@
-"""The newest backup, served from another folder: whole by itself, and equal to the first server once later calls are made again.
+"""The newest backup, served from another folder: whole by itself, and equal to the first server once later
+calls are made again.
 
 These calls are made again as docs/guides/back-up-and-restore.md says.
 """
@@ -45,7 +46,10 @@ async def check_restored(
     feature: Feature,
     differences: Differences,
 ) -> int:
-    """Restore the newest backup, compare it, and make later calls again. Return how many accounts the backup has."""
+    """Restore the newest backup, compare it, and make later calls again.
+
+    Return how many accounts the backup has.
+    """
     status, text = await command(
         "", "restore", backup.path.parent.parent, "--data-dir", folder / "restored", folder=folder
     )
@@ -148,7 +152,10 @@ class Again:
         await self._client.features.update(feature)
 
     async def send(self) -> None:
-        """Send all events again. Those without ids, which a program can't repeat, are only sent where they are missing."""
+        """Send all events again.
+
+        Those without ids, which a program can't repeat, are only sent where they are missing.
+        """
         events = []
         for account, one in self._seen.items():
             taken_back = {step.voids for step in one.steps if step.is_taken_back}
@@ -218,7 +225,8 @@ class Again:
                 is_there = event.place in self._there[account]
                 is_amendment = str(event.id).startswith("amends ")
                 if not is_there and (is_amendment or step.is_taken_back):
-                    continue  # the first event's id stands for its amendment, and cancelled events weren't sent again
+                    # the first event's id stands for its amendment, and cancelled events weren't sent again
+                    continue
                 named = {"place": event.place} if is_there else {"id": event.id}
                 right = by_id.get(f"amends {event.place[0]}:{event.place[1]}")
                 if right is None:
@@ -265,7 +273,8 @@ async def _compare(
         }
         if wrong:
             differences.append(
-                f"sent again: {len(wrong)} totals of {metric} differ (right, found): {dict(list(wrong.items())[:9])}"
+                f"sent again: {len(wrong)} totals of {metric} differ (right, found): "
+                f"{dict(list(wrong.items())[:9])}"
             )
     for bill, value in bills.items():
         totals = {row.value.sum async for row in client.list_totals(bill.metric, ALWAYS)}

@@ -1,6 +1,7 @@
 """What client processes do with one account: a few calls that meet.
 
-Each script has an account of its own, so that what came of its calls can be compared with what is possible. `Desk` has the notes.
+Each script has an account of its own, so that what came of its calls can be compared with what is possible.
+`Desk` has the notes.
 """
 
 import asyncio

@@ -147,7 +147,10 @@ class SmallCluster(Cluster):
         await self.heal()
 
     async def heal(self) -> None:
-        """Have everything run. A process that has lost its lease ends by itself, and a supervisor starts it again."""
+        """Have everything run.
+
+        A process that has lost its lease ends by itself, and a supervisor starts it again.
+        """
         for process in self.processes:
             if not process.alive:
                 await process.start()

@@ -1,4 +1,6 @@
-"""Everything that is more than a plain event at once, for a minute: `at_once.py` says what is done and compared."""
+"""Everything that is more than a plain event at once, for a minute: `at_once.py` says what is done and
+compared.
+"""
 
 import pytest
 from calls.at_once import run_in

@@ -1,4 +1,6 @@
-"""The checks of `at_once.py` find what they are there for: each defect that a service could have is refused, and right answers aren't."""
+"""The checks of `at_once.py` find what they are there for: each defect that a service could have is refused,
+and right answers aren't.
+"""
 
 import random
 

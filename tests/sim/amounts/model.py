@@ -1,4 +1,7 @@
-"""Totals by a plain count with exact fractions, change by change. Calendars come from `zoneinfo`, and no code of the product counts."""
+"""Totals by a plain count with exact fractions, change by change.
+
+Calendars come from `zoneinfo`, and no code of the product counts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Deliberate defects of amounts over time. The profile `amounts` must notice each, by the rule that the defect breaks."""
+"""Deliberate defects of amounts over time.
+
+The profile `amounts` must notice each, by the rule that the defect breaks.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Amounts over time while everything fails, among late and repeated changes, voids, sealing, archiving, spilling and a backup.
+"""Amounts over time while everything fails, among late and repeated changes, voids, sealing, archiving,
+spilling and a backup.
 
 Periods are days, and are sealed as in the profile `corrections`. These have to hold:
 
-AMOUNT-1  every total, group, list and running total is that of a plain count over the stored changes, and no change is stored twice
+AMOUNT-1  every total, group, list and running total is that of a plain count over the stored changes, and no
+          change is stored twice
 AMOUNT-2  a sealed total stays; a change that is timed in a sealed period is stored at the first open instant
 AMOUNT-3  a threshold that a total has reached has one alert, and no other threshold has any
 """

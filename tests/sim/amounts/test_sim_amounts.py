@@ -1,4 +1,6 @@
-"""Amounts over time while everything fails: the totals are those of a plain count, and each alert is raised once."""
+"""Amounts over time while everything fails: the totals are those of a plain count, and each alert is raised
+once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Deliberate defects by which a retry forgets its first attempt. The profile `audit` must notice each, by the rule that it breaks."""
+"""Deliberate defects by which a retry forgets its first attempt.
+
+The profile `audit` must notice each, by the rule that it breaks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Scripts that make each kind of audited change, one after the other, on accounts and definitions of their own."""
+"""Scripts that make each kind of audited change, one after the other, on accounts and definitions of their
+own.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Each acknowledged change has one audit log entry, and its answer the right counts, while servers are killed."""
+"""Each acknowledged change has one audit log entry, and its answer the right counts, while servers are
+killed.
+"""
 
 from __future__ import annotations
 

@@ -78,7 +78,10 @@ class Months:
         return self.until(end - TICK).span(end - TICK)[1] > end
 
     def name(self, month: Span) -> str:
-        """Return the name of a month. One that ends during the 1st has that of the month before, unless it began that day."""
+        """Return the name of a month.
+
+        One that ends during the 1st has that of the month before, unless it began that day.
+        """
         first, last = (time.astimezone(ZoneInfo(self.zone)).date() for time in (month[0], month[1] - TICK))
         end = month[1].astimezone(ZoneInfo(self.zone)).date()
         return f"{end - DAY if end.day == 1 and first != end else last:%Y-%m}"

@@ -151,7 +151,9 @@ class History:
     # ------------------------------------------------------------ events
 
     def _time(self, account: str) -> dt.datetime:
-        """Return an instant that no other event has: mostly of the last days, sometimes weeks ago, or at the edge of a month or a phase."""
+        """Return an instant that no other event has: mostly of the last days, sometimes weeks ago, or at the
+        edge of a month or a phase.
+        """
         rng = self._rng
         while True:
             time = (self.now - rng.choice((3, 3, 20, 70)) * rng.random() * DAY).replace(
@@ -168,7 +170,9 @@ class History:
                 return time
 
     def _may_change(self, event: Usage) -> bool:
-        """Return whether a change reaches the sender's endpoint or an adjustment: the sender alone says what is too old for it."""
+        """Return whether a change reaches the sender's endpoint or an adjustment: the sender alone says what
+        is too old for it.
+        """
         payer = self.facts.payer(event.account, event.time)
         is_closed = self.facts.month(payer, event.time) in self.closed[payer]
         return event.metric != "sum" or event.time > self.now - _REPORTABLE or is_closed

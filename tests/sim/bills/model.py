@@ -1,4 +1,7 @@
-"""The whole bill as a function of facts, in plain Python. It knows nothing of the engine, nor in which order the facts became known."""
+"""The whole bill as a function of facts, in plain Python.
+
+It knows nothing of the engine, nor in which order the facts became known.
+"""
 
 from __future__ import annotations
 
@@ -144,7 +147,10 @@ class Facts:
         )
 
     def billed(self, account: str, month: Span) -> list[tuple[str, Span]]:
-        """Return whose months are on a bill, with their features and plans. A month counts where its last instant does."""
+        """Return whose months are on a bill, with their features and plans.
+
+        A month counts where its last instant does.
+        """
         found = []
         for one in self.accounts:
             own = self.month(one, month[0])
@@ -155,7 +161,9 @@ class Facts:
         return found
 
     def plan_lines(self, account: str, month: Span) -> list[PlanLine]:
-        """Return the parts of an account's own month with the same plan, version, quantity, term and trial state."""
+        """Return the parts of an account's own month with the same plan, version, quantity, term and trial
+        state.
+        """
         found, timelines = [], {BASE: []} | self.timelines(account)
         for group, phases in timelines.items():
             cuts = {*month, self.rates[0][0], *(one.starts for one in phases)}
@@ -282,7 +290,9 @@ class Replay:
         )
 
     def _replaced_default(self, account: str, time: dt.datetime) -> int:
-        """Return the default allowance that a plan replaces: none, if a trial or another product has replaced it."""
+        """Return the default allowance that a plan replaces: none, if a trial or another product has replaced
+        it.
+        """
         return 0 if self._has_base_plan(account, time - TICK) else self._facts.default_at(time)
 
     def _default_use(self, account: str, window: Window, time: dt.datetime) -> int:
@@ -298,7 +308,9 @@ class Replay:
         ]
 
     def usable(self, account: str, time: dt.datetime) -> dict[Source, list[Piece]]:
-        """Return what an account has at an instant: the default allowance, base plans, the add-on, and grants by age."""
+        """Return what an account has at an instant: the default allowance, base plans, the add-on, and grants
+        by age.
+        """
         found: dict[Source, list[Piece]] = {}
         month_end = self._facts.month(account, time)[1]
 
@@ -338,7 +350,9 @@ class Replay:
             self._note_overage(account, time, cost, list(usable))
 
     def _note_overage(self, account: str, time: dt.datetime, cost: int, sources: list[Source]) -> None:
-        """Overage goes to one source: first to one that is paid for it, and to a base plan before an add-on or a grant."""
+        """Overage goes to one source: first to one that is paid for it, and to a base plan before an add-on
+        or a grant.
+        """
 
         def rank(source: Source) -> tuple[bool, int]:
             if isinstance(source, str):

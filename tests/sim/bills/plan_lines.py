@@ -52,7 +52,10 @@ def found_plan_lines(bills: Iterable[Bill]) -> dict[tuple[str, dt.datetime], Fig
 
 
 def _line_of(part: Drawn, lines: list[PlanLine]) -> PlanLine | None:
-    """Return the line that has a part of a cost. While the default allowance holds, its first line has all of it."""
+    """Return the line that has a part of a cost.
+
+    While the default allowance holds, its first line has all of it.
+    """
     if part.source is not None:
         return next(
             (one for one in lines if one.group == part.source and one.starts <= part.time < one.ends), None

@@ -1,4 +1,6 @@
-"""Allowances and rollover in plain Python: what a subscription has left, while time passes and events draw on it."""
+"""Allowances and rollover in plain Python: what a subscription has left, while time passes and events draw on
+it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ class Pool:
         phases: the subscription's timeline.
         zone: the account's.
         default_at: returns the monthly amount that the subscription would replace at an instant.
-        default_use: returns what that amount has covered of a window, if it is in force just before an instant.
+        default_use: returns what that amount has covered of a window, if it is in force just before an
+            instant.
     """
 
     def __init__(
@@ -84,7 +87,10 @@ class Pool:
         self._paid = phase
 
     def _usage_that_stays(self, phase: Phase) -> int:
-        """Return what is used of a window when an allowance begins in it. After a cancellation, another anchor means another payment."""
+        """Return what is used of a window when an allowance begins in it.
+
+        After a cancellation, another anchor means another payment.
+        """
         window, anchor = phase.window, phase.paid.anchor
         start = anchor.span(phase.starts)[0] if anchor else window.starts
         self._uses = [  # they belong to this window from now on, whatever anchor it gets
@@ -99,7 +105,10 @@ class Pool:
         return used if anchor else used + self._default_use(window, phase.starts)
 
     def _unused(self, phase: Phase, *, is_whole: bool = True) -> list[int]:
-        """Return for each unit that is left how many more windows it lasts. What is gone first is used first."""
+        """Return for each unit that is left how many more windows it lasts.
+
+        What is gone first is used first.
+        """
         months, most = phase.paid.rollover
         units = sorted([*(left - is_whole for left in self._carried), *[months] * self._own])
         excess = max(len(units) - most, 0) if months else 0

@@ -1,4 +1,6 @@
-"""The steps of a history that change subscriptions: each is a call of the SDK, and one more fact of the model."""
+"""The steps of a history that change subscriptions: each is a call of the SDK, and one more fact of the
+model.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,10 @@ GROUPS = {plan: group for group, plans in PLANS.items() for plan in plans}
 
 
 def in_round(time: dt.datetime) -> bool:
-    """Return whether a round may run at an instant. The model doesn't know the exact instants of a round's calls."""
+    """Return whether a round may run at an instant.
+
+    The model doesn't know the exact instants of a round's calls.
+    """
     return 20 <= time.minute < 30
 
 
@@ -250,7 +255,10 @@ class Subscriber:
             await self._counted(call)
 
     async def _new_anchor(self) -> None:
-        """Start a new term, or move a subscription from midnight to a time of its day. The bills may follow."""
+        """Start a new term, or move a subscription from midnight to a time of its day.
+
+        The bills may follow.
+        """
         months, now = self._facts.months(self._account), self._made()
         (since, billing), (start, end) = months.anchors[-1], months.span(now)
         phase, earliest = self._phase(BASE), max(start, self.now - 40 * HOUR)  # after the last closing
@@ -270,7 +278,10 @@ class Subscriber:
             self._move_billing(moves, fact.anchor)
 
     def _move_billing(self, time: dt.datetime, anchor: Anchor) -> None:
-        """Let the account's months follow an anchor from an instant on. The other subscriptions keep theirs."""
+        """Let the account's months follow an anchor from an instant on.
+
+        The other subscriptions keep theirs.
+        """
         months = self._facts.months(self._account)
         self._counts["moved_billing"] += 1
         for group in (SECOND_PRODUCT, ADD_ON):

@@ -1,4 +1,6 @@
-"""Every way out: each returns the same entries, by account, metric or feature's amount, and end of the period."""
+"""Every way out: each returns the same entries, by account, metric or feature's amount, and end of the
+period.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,9 @@ def of_bills(bills: Sequence[Bill], *, with_adjustments: bool = True) -> Figures
 
 
 async def all_adjustments(client: AsyncClient, metrics: Sequence[str]) -> list[tuple[str, Any]]:
-    """Return the adjustments of some metrics and of the feature as the server has them, each with its subject."""
+    """Return the adjustments of some metrics and of the feature as the server has them, each with its
+    subject.
+    """
     codes = {code: code for code in metrics} | {f"tallymark.overage.{FEATURE}": "over"}
     return [
         (subject, one)

@@ -1,4 +1,6 @@
-"""The base of profiles that live through months: a few seconds of calls and faults, and then all clocks jump ahead."""
+"""The base of profiles that live through months: a few seconds of calls and faults, and then all clocks jump
+ahead.
+"""
 
 from __future__ import annotations
 

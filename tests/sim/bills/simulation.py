@@ -1,9 +1,11 @@
-"""The profile `bills`: random histories of pairs of accounts, while months pass and stores fail, against a model of the whole bill.
+"""The profile `bills`: random histories of pairs of accounts, while months pass and stores fail, against a
+model of the whole bill.
 
 BILL-1  a bill that has ended is the model's, until it is closed
 BILL-2  a closed bill never changes, and its lines are the statements
 BILL-3  a closed line and its adjustments add up to the model's line
-BILL-4  the SDK, HTTP and the export have the same figures, and each adjustment is on one bill, unless a sender has it
+BILL-4  the SDK, HTTP and the export have the same figures, and each adjustment is on one bill, unless a
+        sender has it
 BILL-5  a sender's reports and the adjustments that it hasn't settled add up to the model's usage
 BILL-6  what is left of the grants is the model's
 BILL-7  a bill's plan lines and their adjustments add up to the model's, with their seats, dates and features
@@ -117,7 +119,8 @@ class BillSimulation(RoundSimulation):
 
     def _pass(self, time: dt.timedelta) -> None:
         super()._pass(time)
-        # Closed bills and settled adjustments are then read from files, or from memory, depending on the leader.
+        # Closed bills and settled adjustments are then read from files, or from memory, depending on the
+        # leader.
         for process in self.processes.values():
             if self.rng.random() < 0.7:
                 process.checkpoint()
@@ -192,7 +195,8 @@ class BillSimulation(RoundSimulation):
             self._metrics.append(COPY)
         if number == _ERASURE_ROUND:
             for history in self._histories:
-                # The revert of a correction from before the backfill needs another one, which an erasure rules out.
+                # The revert of a correction from before the backfill needs another one, which an erasure
+                # rules out.
                 history.undoable[:] = [one for one in history.undoable if one[0] != "sum" or not one[2]]
                 if history.will_be_erased:
                     await history.erase()
@@ -326,7 +330,8 @@ class BillSimulation(RoundSimulation):
                         raise SimulationError(f"BILL-1: {account} has {bill} for {month}")
                     if is_closed and self._closed.setdefault(key, Figures(lines)) != lines:
                         raise SimulationError(
-                            f"BILL-2: the closed bill {key} of {account} was {self._closed[key]}, and is {lines}"
+                            f"BILL-2: the closed bill {key} of {account} was {self._closed[key]}, and is "
+                            f"{lines}"
                         )
                     for entry, amount in adjusted.get(key, {}).items():
                         lines.add(*entry, amount)
@@ -408,7 +413,8 @@ class BillSimulation(RoundSimulation):
         found = sum(figures.values()) + sum(self._receiver.received[number] for number in numbers)
         if found != (expected := sum(one.value for one in history.facts.counting("sum"))):
             raise SimulationError(
-                f"BILL-5: reports and adjustments of {history.facts.accounts} are {found}, not {expected}: {figures}"
+                f"BILL-5: reports and adjustments of {history.facts.accounts} are {found}, not {expected}: "
+                f"{figures}"
             )
 
 

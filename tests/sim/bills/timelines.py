@@ -1,4 +1,6 @@
-"""A subscription's timeline as a function of its facts, in plain Python: time passes, and facts are announced and take effect."""
+"""A subscription's timeline as a function of its facts, in plain Python: time passes, and facts are announced
+and take effect.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,10 @@ class Version:
 
 @dataclass(frozen=True)
 class Terms:
-    """What an account has agreed on. An override is a soft monthly amount without rollover, which only an add-on multiplies."""
+    """What an account has agreed on.
+
+    An override is a soft monthly amount without rollover, which only an add-on multiplies.
+    """
 
     version: Version
     quantity: int = 1
@@ -138,7 +143,10 @@ def timeline_of(facts: list[Fact], months: Months, until: dt.datetime) -> list[P
 
 
 def is_repeat(fact: Fact, facts: list[Fact], months: Months) -> bool:
-    """Return whether a call that is in time changes nothing. It then makes no fact, which a late one could revive."""
+    """Return whether a call that is in time changes nothing.
+
+    It then makes no fact, which a late one could revive.
+    """
     before, after = (_group_at(fact.made, known, months).state() for known in (facts, [*facts, fact]))
     return fact.announced == fact.made and before == after
 
@@ -276,7 +284,9 @@ class _Group:
     # ------------------------------------------------------------ effects, one for each kind
 
     def _start(self, fact: Fact) -> Terms:
-        """End the trial and the pause of earlier calls, and return the terms of a `subscribe`: what it omits stays."""
+        """End the trial and the pause of earlier calls, and return the terms of a `subscribe`: what it omits
+        stays.
+        """
         if self._pause and self._pause.order < fact.order:
             self._pause = None
         had = [self._paid] if self._paid else []

@@ -1,6 +1,7 @@
 """What the service has to say of an account: plain Python, to which calls are applied one after the other.
 
-The model knows no process and no log, and of time only its **eras**: each change of a grant or of rates begins one. A call either happens as a whole or not at all.
+The model knows no process and no log, and of time only its **eras**: each change of a grant or of rates
+begins one. A call either happens as a whole or not at all.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The scripts of a run: what their accounts have before, what the service says of them at rest, and whether that is right."""
+"""The scripts of a run: what their accounts have before, what the service says of them at rest, and whether
+that is right.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ class Script:
         return seen
 
     def is_explained(self, *more: Deed) -> bool:
-        """Return whether some order of the calls, and of further deeds, explains everything that the service has said."""
+        """Return whether some order of the calls, and of further deeds, explains everything that the service
+        has said.
+        """
         account = self.kind.plan.account()
         if self.kind.beginning is not None:
             account.store(*self.kind.beginning)
@@ -102,7 +106,8 @@ async def read_all(client: AsyncClient, scripts: list[Script]) -> None:
             found = listed.get(number_of(script.account), (0, 0))
             if found != total:
                 raise SimulationError(
-                    f"account {script.account} has {found} of {metric} in a list of totals, and {total} by itself"
+                    f"account {script.account} has {found} of {metric} in a list of totals, and {total} by "
+                    "itself"
                 )
 
 

@@ -1,8 +1,8 @@
 """A backup that is taken while calls meet, and restored into another cluster.
 
-There has to be a moment at which every account of a partition was as the restored cluster says: with all calls that were answered
-before, and without those that began later. The leaders of several partitions lend their states as soon as they are asked, so these moments lie
-a little apart.
+There has to be a moment at which every account of a partition was as the restored cluster says: with all
+calls that were answered before, and without those that began later. The leaders of several partitions lend
+their states as soon as they are asked, so these moments lie a little apart.
 """
 
 from __future__ import annotations
@@ -147,6 +147,7 @@ def check_moment(scripts: list[Script], restored: dict[int, dict[str, Any]], ope
             when = f"between {began_ns / 1e6:.3f} and {ended_ns / 1e6:.3f} ms"
             others = "" if len(left) == len(moments) else ", when all others fit as well,"
             raise SimulationError(
-                f"no moment{others} {when} explains the backup of account {script.account}, {seen}:\n{script.story()}"
+                f"no moment{others} {when} explains the backup of account {script.account}, "
+                f"{seen}:\n{script.story()}"
             )
         left = fitting

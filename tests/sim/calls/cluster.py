@@ -183,11 +183,15 @@ class Cluster:
         return self._unfinished[1]
 
     def is_restored(self) -> bool:
-        """Return whether a cluster that has started from a backup serves, and has finished the backup's operations."""
+        """Return whether a cluster that has started from a backup serves, and has finished the backup's
+        operations.
+        """
         return self.is_serving() and not self.has_operations()
 
     def _is_committed(self) -> bool:
-        """Return whether all copies of each partition are equal, one of them leads, and no store has anything to append."""
+        """Return whether all copies of each partition are equal, one of them leads, and no store has anything
+        to append.
+        """
         stores = [process.store for process in self.processes.values()]
         if any(store is None or store.appends._running for store in stores):
             return False

@@ -1,7 +1,8 @@
 """A metric that counts the events of another one, and is created while these come.
 
-It counts later events by itself, and gets the earlier ones by `backfill`. Callers begin that, give up and die. Once one has got an answer,
-each account has the same total of both metrics, without its loads. At rest the auditor copies once more, and nothing changes.
+It counts later events by itself, and gets the earlier ones by `backfill`. Callers begin that, give up and
+die. Once one has got an answer, each account has the same total of both metrics, without its loads. At rest
+the auditor copies once more, and nothing changes.
 """
 
 from __future__ import annotations

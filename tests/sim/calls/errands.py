@@ -1,7 +1,7 @@
 """A caller's way through one call: it waits, gives up, turns to something else, asks again, or dies.
 
-All attempts of a process at a call are one deed. A refusal counts for every earlier attempt: whoever was told no must not be charged
-later. What a dead process has asked for is a deed of its own.
+All attempts of a process at a call are one deed. A refusal counts for every earlier attempt: whoever was told
+no must not be charged later. What a dead process has asked for is a deed of its own.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from .orders import DOUBTFUL, NOTHING, PROMISED, UNANSWERED, WITHDRAWN, Deed
 from .roles import Caller, Report
 from .usage_calls import Call
 
-# Within this time nobody on the way has sent the call twice: the answer to a repeat tells what is left by then.
+# Within this time nobody on the way has sent the call twice: the answer to a repeat tells what is left by
+# then.
 PROMPT_NS = 10 * MILLISECOND
 LATE_S = 1.5  # for which a brief call may take effect after its timeout, as clocks differ
 _OPEN = (BackpressureError, OutcomeUnknownError, UnavailableError)

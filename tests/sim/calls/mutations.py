@@ -1,4 +1,7 @@
-"""Deliberate defects on the way of a call: in the SDK, in gateways, and between the stores' answers. The calls' profile must notice each."""
+"""Deliberate defects on the way of a call: in the SDK, in gateways, and between the stores' answers.
+
+The calls' profile must notice each.
+"""
 
 from __future__ import annotations
 

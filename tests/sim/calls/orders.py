@@ -1,7 +1,8 @@
 """Whether some order of calls explains what the service has said.
 
-The order has to respect real time: a call that was answered before another one began comes first. An unanswered call may have happened
-once, at any later time, or never. A script has few calls, so all orders are tried.
+The order has to respect real time: a call that was answered before another one began comes first. An
+unanswered call may have happened once, at any later time, or never. A script has few calls, so all orders are
+tried.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ class Deed:
 
 
 def is_explained(deeds: list[Deed], account: Account, seen: dict[str, Any]) -> bool:
-    """Return whether an order of the calls gives their answers, and in the end what was seen of the account at rest."""
+    """Return whether an order of the calls gives their answers, and in the end what was seen of the account
+    at rest.
+    """
     return _Search(seen).has_order([deed for deed in deeds if not _is_idle(deed)], account)
 
 

@@ -1,7 +1,9 @@
-"""Plans while everything fails: soft limits, late events, voids, top-ups and changed plans, and windows and credits that end meanwhile.
+"""Plans while everything fails: soft limits, late events, voids, top-ups and changed plans, and windows and
+credits that end meanwhile.
 
-Callers give up and die, so nobody knows which of their calls were carried out. At rest, each account's stored events are therefore applied to
-a plain model in the order of the log. The account's alerts (BOOK-1), its months and its overage (BOOK-2) have to be those of the model.
+Callers give up and die, so nobody knows which of their calls were carried out. At rest, each account's stored
+events are therefore applied to a plain model in the order of the log. The account's alerts (BOOK-1), its
+months and its overage (BOOK-2) have to be those of the model.
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ from .roles import Caller
 METRIC, RATE = "plan_tokens", 2
 FEATURE = Feature("plans", [Draw(METRIC, RATE)], alert_at_percent=[50, 100, 120], alert_below=[10, 30])
 ACCOUNTS = range(9_000, 9_008)
-# Of the other accounts one event may be late, and is recounted at once. Late events of these accounts may share a recount, and so do their alerts.
+# Of the other accounts one event may be late, and is recounted at once. Late events of these accounts may
+# share a recount, and so do their alerts.
 FLOODED = (9_000, 9_001)
 SETTLING_NS = 3 * SECOND  # a leader reviews accounts whose time has come within a second
 _CALLS = 14  # of each account
@@ -47,7 +50,10 @@ class Plans:
         self._rng = rng
 
     async def prepare(self, client: AsyncClient, length_ns: int) -> None:
-        """Give each account a plan. Within some time either its window ends, or some credits of the account expire."""
+        """Give each account a plan.
+
+        Within some time either its window ends, or some credits of the account expire.
+        """
         await client.metrics.create(MetricSchema(code=METRIC, agg_type=AggType.SUM), timeout=_TIMEOUT_S)
         await client.features.create(FEATURE, timeout=_TIMEOUT_S)
         for account in ACCOUNTS:
@@ -148,7 +154,8 @@ class Plans:
             found = month.included, month.over, over, month.used
             if found != (wanted.included, wanted.over, wanted.over, RATE * used):
                 raise SimulationError(
-                    f"BOOK-2: account {account} has included, over, overage and used {found}: the model has {vars(wanted)}, "
+                    f"BOOK-2: account {account} has included, over, overage and used {found}: the model has "
+                    f"{vars(wanted)}, "
                     f"and its events cost {RATE * used}"
                 )
 

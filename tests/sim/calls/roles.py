@@ -1,7 +1,8 @@
-"""The processes behind and in front of the SDK's calls, each over its lives: stores, gateways, query nodes, callers.
+"""The processes behind and in front of the SDK's calls, each over its lives: stores, gateways, query nodes,
+callers.
 
-All of them run the production code, and talk over `wires`. Stores exchange their bundles by the network's datagrams, as in the other
-profile.
+All of them run the production code, and talk over `wires`. Stores exchange their bundles by the network's
+datagrams, as in the other profile.
 """
 
 from __future__ import annotations

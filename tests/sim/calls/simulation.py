@@ -1,8 +1,9 @@
 """The profile `calls`: calls of the SDK that meet, while everything fails.
 
-Callers, gateways, a query node and stores run the production code over simulated wires. Each script has an account of its own, and a few
-calls that meet at one moment. In between processes die, freeze and are cut off. Then everything heals and comes to rest, and for each
-account some order of its calls has to explain what the service says.
+Callers, gateways, a query node and stores run the production code over simulated wires. Each script has an
+account of its own, and a few calls that meet at one moment. In between processes die, freeze and are cut off.
+Then everything heals and comes to rest, and for each account some order of its calls has to explain what the
+service says.
 """
 
 from __future__ import annotations
@@ -130,7 +131,8 @@ class CallSimulation:
             Failure: no order of the calls explains what the service has said, or something else went wrong.
         """
         try:
-            # Two thirds of the seeds shed the ledger's months as soon as they end, so that most changes reach shed ones.
+            # Two thirds of the seeds shed the ledger's months as soon as they end, so that most changes reach
+            # shed ones.
             age_ns = 0 if self.seed % 3 else shedding.SHED_AGE_NS
             with reported(self), simulated_clocks(), mock.patch.object(shedding, "SHED_AGE_NS", age_ns):
                 self._run()
@@ -210,7 +212,8 @@ class CallSimulation:
         self.cluster = cluster = restored_cluster(self, operator.target, self.cluster.partition_count)
         cluster.start()
         self._go(cluster.is_serving, "started")
-        # A change of rates is answered before it is committed (`scripts`), so nobody can say which ones a backup has.
+        # A change of rates is answered before it is committed (`scripts`), so nobody can say which ones a
+        # backup has.
         scripts = [script for script in self.scripts if script.kind.plan is API]
         restored: dict[int | str, dict[str, Any]] = {}
 

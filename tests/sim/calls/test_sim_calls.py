@@ -1,4 +1,6 @@
-"""Calls of the SDK that meet while everything fails: some order explains what the service says, for every account."""
+"""Calls of the SDK that meet while everything fails: some order explains what the service says, for every
+account.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,8 @@ class Call:
         feature: on which the account's usage draws; its maker sets it.
         is_read: whether the call changes nothing.
         has_identity: whether another process can repeat the call, and it counts once.
-        resumes: whether the same process goes on with the call by repeating it, so that its answer is about all attempts.
+        resumes: whether the same process goes on with the call by repeating it, so that its answer is about
+            all attempts.
         has_own_attempts: whether each attempt is a call of its own, because repeating it does no harm.
         is_brief: whether the call can't take effect long after its timeout.
         excuses: errors that say that nothing has happened, and need no further reason.
@@ -65,7 +66,9 @@ class Call:
         return isinstance(answer, str)
 
     def repeated(self, answer: Any) -> Any:
-        """Return what the answer to a repeated call says for certain: the first one may have been carried out."""
+        """Return what the answer to a repeated call says for certain: the first one may have been carried
+        out.
+        """
         return answer
 
 

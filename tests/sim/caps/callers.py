@@ -1,4 +1,7 @@
-"""Makes random calls about accounts with caps, and notes them in the accounts' histories. The clients may be simulated or real."""
+"""Makes random calls about accounts with caps, and notes them in the accounts' histories.
+
+The clients may be simulated or real.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +108,10 @@ class Callers:
             await self._list(client, history)
 
     async def check(self, client: AsyncClient) -> Counter[str]:
-        """Check all answers against the stored events, and return what has happened. No call may be under way."""
+        """Check all answers against the stored events, and return what has happened.
+
+        No call may be under way.
+        """
 
         async def count_of(history: History, timeout: float) -> Count:
             events = client.list_events(history.account, 0, 2**63 - 1, corrected=True, timeout=timeout)
@@ -130,7 +136,10 @@ class Callers:
         span.ended = self._moment()
 
     def _use(self, history: History, kind: Any, span: Span, like: Use | None = None) -> Use:
-        """Draw an event, perhaps with the properties of another one. Some members are much busier than others."""
+        """Draw an event, perhaps with the properties of another one.
+
+        Some members are much busier than others.
+        """
         rng, name = self._rng, f"{kind}{len(history.uses)}"
         properties = {"model": rng.choice(("small", "large"))}
         if member := rng.choice((1, 2, rng.randint(0, self._members), rng.randint(0, self._members))):
@@ -199,7 +208,10 @@ class Callers:
                 await _answered(client.void, history.account, METRIC, id=use.id)
 
     async def _change(self, client: AsyncClient, history: History) -> None:
-        """Change an account's plan, or raise one of its caps for a while. A third of the accounts keep the feature's caps."""
+        """Change an account's plan, or raise one of its caps for a while.
+
+        A third of the accounts keep the feature's caps.
+        """
         rng, account, (_, caps, raises) = self._rng, history.account, history.terms[-1]
         if account in self._changing or account % 3 == 0:
             return

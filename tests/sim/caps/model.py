@@ -1,12 +1,16 @@
-"""Checks the answers about one account against a count of its stored events. It shares no code with the ledger.
+"""Checks the answers about one account against a count of its stored events.
+
+It shares no code with the ledger.
 
 CAP-1  no stored take or reservation passes a cap or the hard limit, at its place in the log
-CAP-2  a take or a reservation is refused only if a cap or the hard limit lacks room, and the cap that it names lacks room
+CAP-2  a take or a reservation is refused only if a cap or the hard limit lacks room, and the cap that it
+       names lacks room
 CAP-3  the used, held and left amounts of a list of caps equal the count
 CAP-5  a take or a reservation is stored once if it was allowed, and not at all if it was refused
 
-Stored events have an offset and an append time. Refusals, lists, voids and changes of caps have neither, so each is known only to lie
-between the start of its call and the answer. Where such calls overlap, any order of them may explain an answer.
+Stored events have an offset and an append time. Refusals, lists, voids and changes of caps have neither, so
+each is known only to lie between the start of its call and the answer. Where such calls overlap, any order of
+them may explain an answer.
 """
 
 from __future__ import annotations
@@ -166,7 +170,9 @@ class Count:
     def _count(
         self, key: CountKey, place: int, now_ns: float, span: Span, *, is_most: bool
     ) -> tuple[int, int]:
-        """Return what is used and held before a place: the most or the least that the voids during a call permit."""
+        """Return what is used and held before a place: the most or the least that the voids during a call
+        permit.
+        """
         used = sum(
             one.use.value
             for one in self._used[key]
@@ -192,7 +198,9 @@ class Count:
         return {cap.amounts.get(value, cap.amount) for cap in caps}
 
     def _places(self, span: Span) -> Iterator[tuple[int, float, float]]:
-        """Yield each place among the stored events at which a call may have been judged, with its earliest and latest time there."""
+        """Yield each place among the stored events at which a call may have been judged, with its earliest
+        and latest time there.
+        """
         first = max(
             (place + 1 for place, one in self._stored if one.span.ended.tick < span.began.tick), default=0
         )

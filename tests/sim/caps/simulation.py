@@ -1,6 +1,8 @@
-"""The profile `caps`: concurrent callers use accounts with members and caps, while windows turn and stores fail.
+"""The profile `caps`: concurrent callers use accounts with members and caps, while windows turn and stores
+fail.
 
-Each round begins shortly before the end of a minute. `model` has the rules about answers, and this module has one more:
+Each round begins shortly before the end of a minute. `model` has the rules about answers, and this module has
+one more:
 
 CAP-4  all replicas have the same counts, and a recount of the log has them too
 """

@@ -1,4 +1,7 @@
-"""What corrections mean, as a plain count. It knows no offsets of amended events, no cells and no sealed periods."""
+"""What corrections mean, as a plain count.
+
+It knows no offsets of amended events, no cells and no sealed periods.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,9 @@ class Fix:
 
 
 def counted(stored: list[Usage], steps: list[tuple[Fix, bool]]) -> list[Usage]:
-    """Return the events that count after some corrections and reverts, as they count, in the order of their times."""
+    """Return the events that count after some corrections and reverts, as they count, in the order of their
+    times.
+    """
     found = []
     for usage in sorted(stored, key=lambda one: one.event.timestamp):
         versions: dict[Fix | None, Event | None] = {

@@ -1,10 +1,14 @@
-"""Corrections and reverts while everything fails, among late events, single voids, sealing, archiving, spilling and a backup.
+"""Corrections and reverts while everything fails, among late events, single voids, sealing, archiving,
+spilling and a backup.
 
-Each metric gets one correction or revert after the other; callers repeat each until one of them has an answer. Periods are days. The
-day before yesterday is sealed from the start, and yesterday becomes sealed during the run. These have to hold:
+Each metric gets one correction or revert after the other; callers repeat each until one of them has an
+answer. Periods are days. The day before yesterday is sealed from the start, and yesterday becomes sealed
+during the run. These have to hold:
 
-FIX-1  every total, group, list and ranking of an open day is that of a plain count over the events that should count
-FIX-2  a sealed total stays, and with its adjustments it is that count; unless it is a sum, that holds for the month's line
+FIX-1  every total, group, list and ranking of an open day is that of a plain count over the events that
+       should count
+FIX-2  a sealed total stays, and with its adjustments it is that count; unless it is a sum, that holds for the
+       month's line
 FIX-3  an account has used as much of a feature as its events that count
 """
 
@@ -69,7 +73,10 @@ Deed = Callable[[AsyncClient, float], Awaitable[Any]]
 
 
 class _Hasty(random.Random):
-    """Draws how long threads take. A correction has a hundred such pieces of work, so few of them take long."""
+    """Draws how long threads take.
+
+    A correction has a hundred such pieces of work, so few of them take long.
+    """
 
     def choice(self, seq: Any) -> Any:
         return super().choice(seq) if self.random() < 0.1 else seq[0]
@@ -121,7 +128,8 @@ class CorrectionSimulation(CallSimulation):
         replace = Work._replace
 
         async def replace_or_die(work: Work, reader: Any, step: Any, events: list[Any]) -> None:
-            """Have a leader die between a committed step and its amended events, a moment that drawn faults rarely meet.
+            """Have a leader die between a committed step and its amended events, a moment that drawn faults
+            rarely meet.
 
             In some seeds the leader is only so slow that the seal comes in between.
             """
@@ -312,7 +320,10 @@ class CorrectionSimulation(CallSimulation):
         look()
 
     def _begin(self, deed: Deed) -> Callable[[], bool]:
-        """Have some caller make a call, with little patience or much. Return a function that says whether the call is over."""
+        """Have some caller make a call, with little patience or much.
+
+        Return a function that says whether the call is over.
+        """
         caller, seconds = self.rng.choice(self.cluster.callers), self.rng.choice((0.05, 0.5, 1.5, 1.5))
         loop, ended = caller.loop, list[bool]()
         if loop is None or not caller.is_serving:

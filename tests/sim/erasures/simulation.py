@@ -1,8 +1,8 @@
 """Erasures among late events, archiving, failovers and a restore, on the cluster of the calls' profile.
 
-ERASE-1: the totals are those of an independent count of the events that receipts call stored, by period, dimension and hour.
-ERASE-2: from the moment at which an erasure is called finished, no disk and no bucket has a word of the account.
-ERASE-3: no event is stored that was sent after its account's erasure was answered.
+ERASE-1: the totals are those of an independent count of the events that receipts call stored, by period,
+dimension and hour. ERASE-2: from the moment at which an erasure is called finished, no disk and no bucket has
+a word of the account. ERASE-3: no event is stored that was sent after its account's erasure was answered.
 LOG-2: the copies of a partition have equal digests.
 """
 
@@ -296,7 +296,8 @@ class ErasureSimulation(CallSimulation):
         by_user: Counter[str] = Counter()
         for event in own:
             by_user[event.properties["user"]] += int(event.value)
-        # Of all accounts, a shared user's row is split where a partition had the user only in erased accounts.
+        # Of all accounts, a shared user's row is split where a partition had the user only in erased
+        # accounts.
         sums = sorted(row.value.sum for row in users if row.value.sum)
         if found != wanted or (account is not None and sums != sorted(by_user.values())):
             raise SimulationError(

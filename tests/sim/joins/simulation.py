@@ -1,13 +1,15 @@
-"""Joins and separations while everything fails, among late events, voids, takes, statements, archiving and a backup.
+"""Joins and separations while everything fails, among late events, voids, takes, statements, archiving and a
+backup.
 
-Each **family** of three accounts gets one change after the other; callers repeat a change until one of them has an answer. Metrics have days
-as periods. The day before yesterday is sealed from the start, and yesterday becomes sealed during the run. These have to hold:
+Each **family** of three accounts gets one change after the other; callers repeat a change until one of them
+has an answer. Metrics have days as periods. The day before yesterday is sealed from the start, and yesterday
+becomes sealed during the run. These have to hold:
 
 JOIN-1  every total, list, ranking and sum is that of a plain count over the stored events that aren't voided
 JOIN-2  the first question after a change goes by the change
 JOIN-3  a sealed day keeps the joins of the moment of its sealing, and a statement stays the same text
-JOIN-4  what accounts have left and what they have taken add up to what they were granted, also after takes are voided or
-        amended. A joined account has nothing left
+JOIN-4  what accounts have left and what they have taken add up to what they were granted, also after takes
+        are voided or amended. A joined account has nothing left
 """
 
 from __future__ import annotations
@@ -90,7 +92,10 @@ class Family:
         return 10 ** self.accounts.index(account)
 
     def change(self) -> None:
-        """Draw the next change, and have callers make it. A join that would make a chain has to be refused."""
+        """Draw the next change, and have callers make it.
+
+        A join that would make a chain has to be refused.
+        """
         into, rng = self.states[-1].into, self._rng
         if len(self.states) > _CHANGES:
             self.is_over = True
@@ -363,7 +368,10 @@ class JoinSimulation(CallSimulation):
             await self._state(client, key, _TIMEOUT_S)
 
     async def _check_restored(self, client: AsyncClient, operator: Operator) -> None:
-        """A backup has the joins of its moment. Nobody repeats the changes whose credits were on their way."""
+        """A backup has the joins of its moment.
+
+        Nobody repeats the changes whose credits were on their way.
+        """
         into = await self._joins(client)
         for family in self.families:
             own = {one: stays for one, stays in into.items() if one in family.accounts}
@@ -416,7 +424,10 @@ class JoinSimulation(CallSimulation):
         await self._check_credits(client, into)
 
     async def _fits(self, client: AsyncClient, events: list[Event], family: Family, state: Into) -> bool:
-        """Return whether yesterday goes by some joins. Each account has an event there that can't be voided."""
+        """Return whether yesterday goes by some joins.
+
+        Each account has an event there that can't be voided.
+        """
         counted = _counted(events, "max", DAYS[1], [state] * 3)
         found = [await client.query(one, "max", DAYS[1], timeout=_TIMEOUT_S) for one in family.accounts]
         return [one.count for one in found] == [len(counted.get(one, ())) for one in family.accounts]

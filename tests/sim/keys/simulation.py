@@ -1,11 +1,12 @@
 """KEY-1 under faults: no call gets an answer that its key does not cover.
 
-Two roles serve callers, with the real server, keys and alerts service. An administrator creates, revokes and binds keys anew,
-while links are cut, roles freeze and die, and the coordinator goes away. Callers keep their connections, show keys and customer
-tokens, and ask for what they may read and for what they may not.
+Two roles serve callers, with the real server, keys and alerts service. An administrator creates, revokes and
+binds keys anew, while links are cut, roles freeze and die, and the coordinator goes away. Callers keep their
+connections, show keys and customer tokens, and ask for what they may read and for what they may not.
 
-A role learns of a revocation from its watch. Cut off, it goes by old news for `STALE_NS` at most. So for each answer there must be
-a moment within that time at which the key covered the call. Once everything is mended, a second is all that it may take.
+A role learns of a revocation from its watch. Cut off, it goes by old news for `STALE_NS` at most. So for each
+answer there must be a moment within that time at which the key covered the call. Once everything is mended, a
+second is all that it may take.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""The simulation of corrections, during which accounts are also joined and separated, and an account is erased.
+"""The simulation of corrections, during which accounts are also joined and separated, and an account is
+erased.
 
-FIX-1 to FIX-3 hold as in the profile `corrections`; today's reads have a joined account's events under the account that stays. Besides:
+FIX-1 to FIX-3 hold as in the profile `corrections`; today's reads have a joined account's events under the
+account that stays. Besides:
 
-MIX-1  an erased account's totals, with their adjustments, are the plain count after the corrections that came before the erasure
+MIX-1  an erased account's totals, with their adjustments, are the plain count after the corrections that came
+       before the erasure
 MIX-2  a finished erasure has left the account's name and properties in no file
 """
 
@@ -104,7 +107,9 @@ class MixedSimulation(CorrectionSimulation):
             raise SimulationError(f"MIX-2: {places} have words of the erased account")
 
     async def _check_leaver(self, client: AsyncClient, code: str, agg: AggType) -> None:
-        """A correction that was under way during the erasure has changed the account's totals wholly, or not at all."""
+        """A correction that was under way during the erasure has changed the account's totals wholly, or not
+        at all.
+        """
         adjustments = await client.adjustments.list(code, account=self._leaver, timeout=TIMEOUT_S)
         found = [
             ((await client.query(self._leaver, code, day, timeout=TIMEOUT_S)).total or 0)
@@ -123,7 +128,9 @@ class MixedSimulation(CorrectionSimulation):
             raise SimulationError(f"MIX-1: {code} of the erased account: {found}, and none of {possible}")
 
     def _leavers_events(self, code: str) -> list[list[Event]]:
-        """Return the erased account's events that count, after each number of steps that may have come before the erasure."""
+        """Return the erased account's events that count, after each number of steps that may have come before
+        the erasure.
+        """
         counts = range(max(self._steps_at_start[code] - 1, 0), self._steps_at_end[code] + 1)
         return [
             [one.event for one in counted(self._leaver_usage[code], self.steps[code][:count])]
@@ -141,7 +148,10 @@ class MixedSimulation(CorrectionSimulation):
                 )
 
     def _possible_payers(self) -> list[Callable[[Usage], Any]]:
-        """Today is joined if the accounts are. Yesterday may have been sealed while they were joined, or while they weren't."""
+        """Today is joined if the accounts are.
+
+        Yesterday may have been sealed while they were joined, or while they weren't.
+        """
         stays, joined = self._accounts[:2]
 
         def payer_of(usage: Usage, days: list[Period]) -> Any:

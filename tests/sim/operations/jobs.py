@@ -1,4 +1,7 @@
-"""The jobs of the profile `operations`. Each has metrics of its own, and says which states these may ever show."""
+"""The jobs of the profile `operations`.
+
+Each has metrics of its own, and says which states these may ever show.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Deliberate defects of operations. The profile `operations` must notice each, by the rule that the defect breaks."""
+"""Deliberate defects of operations.
+
+The profile `operations` must notice each, by the rule that the defect breaks.
+"""
 
 from __future__ import annotations
 

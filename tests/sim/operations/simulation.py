@@ -1,6 +1,7 @@
 """Operations whose callers die right after submitting them, while servers are killed at their steps.
 
-No caller asks about an operation again. Exports and a sender read all the time, and some seeds take a backup. These have to hold:
+No caller asks about an operation again. Exports and a sender read all the time, and some seeds take a backup.
+These have to hold:
 
 OP-1  each operation ends by itself, with the totals and the credits of its job's next state
 OP-2  an export has one of the job's states

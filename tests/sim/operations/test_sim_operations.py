@@ -1,4 +1,6 @@
-"""Operations end by themselves while everything fails, and no export or sender sees a state between two steps."""
+"""Operations end by themselves while everything fails, and no export or sender sees a state between two
+steps.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,8 @@ from .mutations import ALL
 from .simulation import PROFILE
 
 CHANGING_STEPS = (
-    "correction_apply correction_revert load_apply load_revert load_create ingest event_void account_join account_separate "
+    "correction_apply correction_revert load_apply load_revert load_create ingest event_void account_join "
+    "account_separate "
     "join_settle adjustment_settle account_erase"
 )
 

@@ -1,8 +1,9 @@
 """ALERT-1 for alert records, at every copy and every subscriber.
 
-`Crossings` sums the committed events of a partition again, one by one, and computes the expected alert records. Every
-record of any copy is compared with them right after the turn in which it appeared. So a copy that folds uncommitted
-events, forgets fired thresholds, or writes a record at another event or position is noticed.
+`Crossings` sums the committed events of a partition again, one by one, and computes the expected alert
+records. Every record of any copy is compared with them right after the turn in which it appeared. So a copy
+that folds uncommitted events, forgets fired thresholds, or writes a record at another event or position is
+noticed.
 """
 
 from __future__ import annotations
@@ -68,7 +69,8 @@ class Crossings:
         self._history = ""  # the end of the records' ids
         self._metrics: dict[str, MetricRecord] = {}
         self._sums: dict[tuple[int, int, int], int] = {}  # by account, uid and the period's start
-        # By the same key, for each value: the sort key of its latest operation, and whether that one added the value.
+        # By the same key, for each value: the sort key of its latest operation, and whether that one added
+        # the value.
         self._members: dict[tuple[int, int, int], dict[int, tuple[tuple[int, ...], bool]]] = {}
         self._is_bounded = False  # after a RULES record no event counts as later than its append time
         self._highest: dict[
@@ -161,7 +163,8 @@ class Alerts:
         self._s = simulation
         self._rng = rng
         self._crossings: list[Crossings] = simulation.checkers.crossings
-        # By process, then by partition: the copy, how many records it had, and its replica's state at that time.
+        # By process, then by partition: the copy, how many records it had, and its replica's state at that
+        # time.
         self._seen: dict[str, dict[int, tuple[tuple[int, str], int, object]]] = {}
         self.compared = 0
 
@@ -183,7 +186,10 @@ class Alerts:
     # ------------------------------------------------------------ copies
 
     def after_turn(self, process: Process, store: Store) -> None:
-        """Check the records that the turn has added. Only a new copy or a moved applied offset can have added any."""
+        """Check the records that the turn has added.
+
+        Only a new copy or a moved applied offset can have added any.
+        """
         copies = self._seen.get(process.name)
         if copies is None:
             copies = self._seen[process.name] = {}

@@ -1,6 +1,7 @@
 """ARCHIVE-1: a copy's archive compared with the accepted events, event by event.
 
-The check reads the files in a process's folder as any program would: by the manifest, without the store's memory.
+The check reads the files in a process's folder as any program would: by the manifest, without the store's
+memory.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ _COLUMNS = ("offset", "account", "metric", "value", "operation")
 def check_archive(
     process: Process, number: int, accepted: list[LoggedEvent], append_ns: Callable[[int], int]
 ) -> None:
-    """Check that a copy's archive has each accepted event below its end exactly once, and its log the later ones.
+    """Check that a copy's archive has each accepted event below its end exactly once, and its log the later
+    ones.
 
     Only dropped events may be missing, as many and with such times as the manifest says.
 
@@ -99,7 +101,8 @@ def check_archive(
     if sorted(found) != expected:
         wrong = sorted(set(found) ^ set(expected))[:3]
         raise SimulationError(
-            f"{where}: {len(found)} events of {len(expected)} below {manifest.end_offset} are archived; first {wrong}"
+            f"{where}: {len(found)} events of {len(expected)} below {manifest.end_offset} are archived; "
+            f"first {wrong}"
         )
 
 

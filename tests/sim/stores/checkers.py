@@ -1,7 +1,7 @@
 """The invariants by their numbers, checked after every turn of every store, and at the end.
 
-The checker sees everything. It keeps the one committed log, record by record as the first leader committed it, and
-compares all copies with it. `Model` reads the same log and computes the expected verdicts.
+The checker sees everything. It keeps the one committed log, record by record as the first leader committed
+it, and compares all copies with it. `Model` reads the same log and computes the expected verdicts.
 """
 
 from __future__ import annotations
@@ -144,7 +144,8 @@ class Checkers:
         ]  # base offset -> position in `committed`
         self._digests: list[dict[int, tuple[str, str]]] = [{} for _ in range(partitions)]
         self._seen: defaultdict[str, dict[int, Seen]] = defaultdict(dict)  # by process, then by partition
-        # By process: its replicas, partitions and log indexes at the last successful check, and the compared states.
+        # By process: its replicas, partitions and log indexes at the last successful check, and the compared
+        # states.
         self._glances: dict[
             str, tuple[Any, Any, Any, list[tuple[Seen, Replica, Partition, PartitionIndex]]]
         ] = {}
@@ -157,9 +158,9 @@ class Checkers:
     # ------------------------------------------------------------ during the run
 
     def after_turn(self, process: Process, store: Store) -> bool:
-        """Check LOG-2, LOG-3, LOG-4, and that a majority has all committed records. Return whether a state is new.
+        """Check LOG-2, LOG-3, LOG-4, and that a majority has all committed records.
 
-        Most turns change no copy, which a quick comparison shows.
+        Return whether a state is new. Most turns change no copy, which a quick comparison shows.
         """
         partitions, replicas, indexes = store.partitions, store.replicas, store.wal.partitions
         glance = self._glances.get(process.name)
@@ -200,8 +201,8 @@ class Checkers:
             has_changed = True
             if (seen.life, seen.copy_id) != (process.life, replica.copy_id):
                 if seen.life == process.life and seen.copy_id not in ("", replica.copy_id):
-                    # A damaged copy is replaced by a new one. Its disk may count a moment longer, as a lost disk
-                    # would, but only under the old id, which elects no leader.
+                    # A damaged copy is replaced by a new one. Its disk may count a moment longer, as a lost
+                    # disk would, but only under the old id, which elects no leader.
                     end = process.durable_ends.get(number, 0)
                     self._gone[number, seen.copy_id] = Gone(end, self._world.now_ns, seen.epochs)
                     process.begin_copy(number, indexes[number].cut_group)
@@ -230,7 +231,8 @@ class Checkers:
             seen.log_end = partition.log_end
             if seen.log_end < high_watermark:
                 raise SimulationError(
-                    f"LOG-4: {process} partition {number}: the log ends at {seen.log_end}, below {high_watermark}"
+                    f"LOG-4: {process} partition {number}: the log ends at {seen.log_end}, below "
+                    f"{high_watermark}"
                 )
             seen.state = replica.state
             seen.members_offset = replica.membership.offset
@@ -246,8 +248,8 @@ class Checkers:
             if index is not None:
                 seen.epochs = epochs_of(index)
         elif replica.role in (Role.STARTING, Role.LEADER):
-            # A process that was frozen may find only now that it has won an epoch. Others have led since, and committed
-            # records of higher epochs: it can't commit any more.
+            # A process that was frozen may find only now that it has won an epoch. Others have led since, and
+            # committed records of higher epochs: it can't commit any more.
             earlier = (one for one in reversed(self.committed[number]) if one.epoch <= replica.epoch)
             last = next(earlier, None)
             if last is None:
@@ -255,12 +257,15 @@ class Checkers:
             end = last.base + last.count
             if replica.log.log_end < end or replica.log.epoch_before(end) != last.epoch:
                 raise SimulationError(
-                    f"LOG-1: {process} takes over partition {number} with a log to {replica.log.log_end}, without "
+                    f"LOG-1: {process} takes over partition {number} with a log to {replica.log.log_end}, "
+                    "without "
                     f"{last}, which was committed"
                 )
 
     def recovered(self, process: Process, wal: Wal) -> None:
-        """Check LOG-5: after a restart the records on disk are still there, or the copy is known to be damaged."""
+        """Check LOG-5: after a restart the records on disk are still there, or the copy is known to be
+        damaged.
+        """
         for number, durable_end in process.durable_ends.items():
             seen = self._seen[process.name].get(number)
             index = wal.partitions.get(number)
@@ -270,7 +275,8 @@ class Checkers:
             found = 0 if index is None else index.log_end
             if found < end and not (index is None and process.wiped):
                 raise SimulationError(
-                    f"LOG-5: {process} partition {number} was committed and on disk to {end}, and ends at {found} after "
+                    f"LOG-5: {process} partition {number} was committed and on disk to {end}, and ends at "
+                    f"{found} after "
                     f"a restart, as if nothing was wrong"
                 )
 
@@ -303,12 +309,14 @@ class Checkers:
             self._check_commit(process, number, end)
         at = start
         if start < index.log_start:
-            # The log's start was dropped, or replaced by a snapshot. The log must begin behind a committed record.
+            # The log's start was dropped, or replaced by a snapshot. The log must begin behind a committed
+            # record.
             at = index.log_start
             last = None if self.ends[number] < at else self._ending(number, at)
             if last is None or (last.epoch, last.append_ns) != (index.start_epoch, index.start_append_ns):
                 raise SimulationError(
-                    f"LOG-2: {process} partition {number} has a log that begins at {at}, behind a record of epoch "
+                    f"LOG-2: {process} partition {number} has a log that begins at {at}, behind a record of "
+                    "epoch "
                     f"{index.start_epoch} and time {index.start_append_ns}; committed is {last}"
                 )
         row = index.find(at)
@@ -339,7 +347,8 @@ class Checkers:
                     )
             elif record.base != self.ends[number]:
                 raise SimulationError(
-                    f"LOG-2: {process} partition {number} has committed {record}, which is no record of the others"
+                    f"LOG-2: {process} partition {number} has committed {record}, which is no record of the "
+                    "others"
                 )
             else:
                 self._add(number, record, payload)
@@ -359,7 +368,9 @@ class Checkers:
         )
 
     def _read_elsewhere(self, number: int, wanted: RecordMeta) -> tuple[RecordMeta, Any] | None:
-        """Return a record from a copy whose disk is sound, as it has rotted where it was committed; None if there is none."""
+        """Return a record from a copy whose disk is sound, as it has rotted where it was committed; None if
+        there is none.
+        """
         for process in self._processes.values():
             store = process.store
             index = None if store is None or process.is_tainted else store.wal.partitions.get(number)
@@ -407,7 +418,9 @@ class Checkers:
         self.crossings[number].take(record.kind, payload, record.append_ns, logged)
 
     def _check_commit(self, process: Process, number: int, end: int) -> None:
-        """Check the first process that commits a record: it is its epoch's only leader, and a majority has the record."""
+        """Check the first process that commits a record: it is its epoch's only leader, and a majority has
+        the record.
+        """
         store = process.store
         assert store is not None
         replica = store.replicas[number]
@@ -422,7 +435,8 @@ class Checkers:
         last_epoch = replica.log.epoch_before(end)
         if last_epoch != replica.epoch:
             raise SimulationError(
-                f"LOG-3: {process} says in epoch {replica.epoch} that partition {number} is committed to {end}, where a "
+                f"LOG-3: {process} says in epoch {replica.epoch} that partition {number} is committed to "
+                f"{end}, where a "
                 f"record of epoch {last_epoch} ends"
             )
         holders = []
@@ -452,7 +466,10 @@ class Checkers:
         return end < min(gone.epochs, default=0) or gone.epochs.get(end) == epoch
 
     def _has(self, process: Process, number: int, end: int, epoch: int) -> bool:
-        """Return whether a copy has the log up to `end` on its disk. A process that is down counts as having it."""
+        """Return whether a copy has the log up to `end` on its disk.
+
+        A process that is down counts as having it.
+        """
         if process.lost_ends.get(number, 0) >= end and self._world.now_ns - process.lost_ns < 3 * SECOND:
             return True  # the copy had it when it acknowledged it
         if process.store is None:
@@ -469,7 +486,9 @@ class Checkers:
         return is_synced and row.base_offset + row.count == end and row.epoch == epoch
 
     def answered(self, part: Part) -> None:
-        """Check LOG-1 and DEDUP-1: acknowledged events are committed, and the log has the verdicts of the answer."""
+        """Check LOG-1 and DEDUP-1: acknowledged events are committed, and the log has the verdicts of the
+        answer.
+        """
         if part.is_async:
             return
         self.check_answer(part)
@@ -479,7 +498,8 @@ class Checkers:
         logged = self.models[part.partition].chunks.get(part.identity)
         if logged is None:
             raise SimulationError(
-                f"LOG-1: {part} was acknowledged at {part.outcome}, but is not in what is committed, which ends at "
+                f"LOG-1: {part} was acknowledged at {part.outcome}, but is not in what is committed, which "
+                "ends at "
                 f"{self.ends[part.partition]}"
             )
         if logged != part.outcome:
@@ -494,13 +514,16 @@ class Checkers:
         self.digests_compared += 1
         if known[0] != digest:
             raise SimulationError(
-                f"FOLD-1: partition {number} at {partition.applied}: {process} has {digest}, {known[1]} has {known[0]}"
+                f"FOLD-1: partition {number} at {partition.applied}: {process} has {digest}, {known[1]} has "
+                f"{known[0]}"
             )
 
     # ------------------------------------------------------------ after healing
 
     def at_rest(self, members: Iterable[tuple[Process, int]], salt: int) -> None:
-        """Check that every acknowledged event is there once, and that every copy's state follows from the log alone."""
+        """Check that every acknowledged event is there once, and that every copy's state follows from the log
+        alone.
+        """
         for part in self._ledger.parts.values():
             if part.outcome is not None and not part.is_async:
                 self.check_answer(part)
@@ -511,7 +534,8 @@ class Checkers:
             partition = store.partitions[number]
             if partition.applied != self.ends[number]:
                 raise SimulationError(
-                    f"LIVE-1: {process} partition {number} has applied {partition.applied} of {self.ends[number]}"
+                    f"LIVE-1: {process} partition {number} has applied {partition.applied} of "
+                    f"{self.ends[number]}"
                 )
             self.compare_digest(process, number)
             index = store.wal.partitions[number]
@@ -539,7 +563,8 @@ class Checkers:
             brought = [] if process.is_tainted else replica.log.memberships()
             if brought and brought[-1] != replica.membership:
                 raise SimulationError(
-                    f"LOG-2: {process} partition {number} takes {replica.membership} for the members, not {brought[-1]}"
+                    f"LOG-2: {process} partition {number} takes {replica.membership} for the members, not "
+                    f"{brought[-1]}"
                 )
             if not process.is_tainted:
                 check_ledger(

@@ -1,12 +1,12 @@
 """Clients behind gateways, and the ledger of their answers.
 
-A client makes chunks as the SDK does. A gateway splits them by partition with the real splitter, sometimes several
-chunks together, and sends each payload to the store that it takes for the leader. A chunk without an answer in time,
-or with a retriable error, is sent again, alone or with others, to the same store or another. Now and then an answered
-chunk is sent again, and must get the same answer.
+A client makes chunks as the SDK does. A gateway splits them by partition with the real splitter, sometimes
+several chunks together, and sends each payload to the store that it takes for the leader. A chunk without an
+answer in time, or with a retriable error, is sent again, alone or with others, to the same store or another.
+Now and then an answered chunk is sent again, and must get the same answer.
 
-Every event of a sum has its own value, so that the events in the log can be told apart. Other events add values to
-sets and remove them. Event ids repeat, with the same payload and with another one.
+Every event of a sum has its own value, so that the events in the log can be told apart. Other events add
+values to sets and remove them. Event ids repeat, with the same payload and with another one.
 """
 
 from __future__ import annotations
@@ -187,8 +187,8 @@ class Clients:
         self._sequences = [0] * client_count
         self._next_value = 1
         self._splitter = Splitter(partition_count)
-        # Payloads by partition and chunks: splitting the same chunks in the same order gives the same payload each
-        # time.
+        # Payloads by partition and chunks: splitting the same chunks in the same order gives the same payload
+        # each time.
         self._payloads: dict[tuple[Any, ...], tuple[list[int], bytes, int]] = {}
         self._with_ids: list[SimEvent] = []
         self._reserved: list[tuple[int, int]] = []  # accounts, and numbers of their reservations
@@ -243,7 +243,10 @@ class Clients:
         return chunk
 
     def _host_time(self, event: SimEvent) -> int | None:
-        """Return the event time that a host gives. Some hosts have a fast clock, and time the events that add to sets."""
+        """Return the event time that a host gives.
+
+        Some hosts have a fast clock, and time the events that add to sets.
+        """
         if event.metric in self.other_codes:
             return self.time_of(event.value)
         if event.metric != SEATS or event.account % 2 or event.operation == OperationType.REMOVE:
@@ -332,7 +335,9 @@ class Clients:
         )
 
     def _payload(self, chunks: list[Chunk], partition: int) -> tuple[list[int], bytes, int]:
-        """Return the chunks' payload for a partition: the positions of the chunks in it, its bytes, their checksum."""
+        """Return the chunks' payload for a partition: the positions of the chunks in it, its bytes, their
+        checksum.
+        """
         company = (partition, *chunks)
         known = self._payloads.get(company)
         if known is None:
@@ -436,7 +441,8 @@ class Clients:
     def _refused(self, target: str, parts: list[Part], error: WireError) -> None:
         if error.code in _NEVER:
             raise SimulationError(
-                f"{target} answered {parts or 'something'} with {ErrorCode(error.code).name}, for no reason: {error.message}"
+                f"{target} answered {parts or 'something'} with {ErrorCode(error.code).name}, for no reason: "
+                f"{error.message}"
             )
         self._again(parts)
 

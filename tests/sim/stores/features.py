@@ -1,8 +1,9 @@
 """What accounts may use, while everything fails: grants among the events, and usage that draws on them.
 
-The ledgers of copies are compared with each other, and with a recount of the log, as a part of their digests (FOLD-1). At the end
-each account's grants are compared with a plain model of the committed events (GRANT-1), by which each taking event must have been
-stored if there was enough left for it, and refused if not (LIMIT-1).
+The ledgers of copies are compared with each other, and with a recount of the log, as a part of their digests
+(FOLD-1). At the end each account's grants are compared with a plain model of the committed events (GRANT-1),
+by which each taking event must have been stored if there was enough left for it, and refused if not
+(LIMIT-1).
 """
 
 from __future__ import annotations
@@ -174,6 +175,7 @@ def check_ledger(
         for grant in wanted:
             if found.get(grant.offset) != (grant.used, grant.beyond):
                 raise SimulationError(
-                    f"GRANT-1: {where}: of account {account}'s grant at {grant.offset} are used {found.get(grant.offset)}, "
+                    f"GRANT-1: {where}: of account {account}'s grant at {grant.offset} are used "
+                    f"{found.get(grant.offset)}, "
                     f"not {grant.used, grant.beyond}"
                 )

@@ -185,7 +185,8 @@ class Model:
             marked = [event.verdict == REPEAT for event in events]
             if all(marked) != known or any(marked) != known:
                 raise SimulationError(
-                    f"DEDUP-1: partition {self.partition} holds chunk {chunk.producer % 10_000}/{chunk.sequence} at "
+                    f"DEDUP-1: partition {self.partition} holds chunk "
+                    f"{chunk.producer % 10_000}/{chunk.sequence} at "
                     f"{logged.base + chunk.start}, which {'was' if known else 'was not'} there before, as "
                     f"{'a repeat' if any(marked) else 'a new one'}"
                 )
@@ -219,7 +220,8 @@ class Model:
             original = first.offset
         if (event.verdict, event.original) != (verdict, original):
             raise SimulationError(
-                f"DEDUP-1: partition {self.partition} says {event.verdict} of {event.original} about the event at "
+                f"DEDUP-1: partition {self.partition} says {event.verdict} of {event.original} about the "
+                "event at "
                 f"{event.offset}, which is {verdict} of {original}"
             )
         if verdict == ACCEPTED:

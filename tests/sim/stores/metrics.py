@@ -1,8 +1,9 @@
 """Metrics that are deleted and created again while their events are sent and retried.
 
-A code that is created again is another metric: events of the old one don't count for it, and event ids are free
-again. In between the code is unknown. Every gateway puts the last change into its appends. So no event may count for
-a metric that was deleted before it was sent, nor be refused although the metric existed all the time.
+A code that is created again is another metric: events of the old one don't count for it, and event ids are
+free again. In between the code is unknown. Every gateway puts the last change into its appends. So no event
+may count for a metric that was deleted before it was sent, nor be refused although the metric existed all the
+time.
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ class Metrics:
                 raise SimulationError(f"LOG-1: {part} was told that there is no {event.metric}; there was")
             if i not in reasons and uid_at[base + i] < before:
                 raise SimulationError(
-                    f"FOLD-1: {part} is counted under {event.metric} of uid {uid_at[base + i]}, which was deleted "
+                    f"FOLD-1: {part} is counted under {event.metric} of uid {uid_at[base + i]}, which was "
+                    "deleted "
                     f"before it was sent, and not under {before}"
                 )
 

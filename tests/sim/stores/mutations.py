@@ -1,6 +1,7 @@
 """Deliberate defects: each breaks one rule of the engine, and the simulator must notice it.
 
-A mutation replaces methods of the real classes within a `with` block, so the product's code needs no switches.
+A mutation replaces methods of the real classes within a `with` block, so the product's code needs no
+switches.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Accounts get names while everything fails, for NAME-1.
 
-Callers ask for the numbers of a few names, again and again, at the home's leader or at a store that takes itself for it. Hashes are
-so short that names share them. Whatever number was answered once must be answered for ever, and to no other name.
+Callers ask for the numbers of a few names, again and again, at the home's leader or at a store that takes
+itself for it. Hashes are so short that names share them. Whatever number was answered once must be answered
+for ever, and to no other name.
 """
 
 from __future__ import annotations

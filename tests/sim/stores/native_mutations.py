@@ -1,4 +1,6 @@
-"""Deliberate defects inside the native core: switches of a build for tests, which `defects.h` lists with the rules they break."""
+"""Deliberate defects inside the native core: switches of a build for tests, which `defects.h` lists with the
+rules they break.
+"""
 
 from __future__ import annotations
 

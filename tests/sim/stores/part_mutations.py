@@ -1,4 +1,6 @@
-"""Deliberate defects of parts: each breaks a rule by which totals can be put right, and the simulator must notice it."""
+"""Deliberate defects of parts: each breaks a rule by which totals can be put right, and the simulator must
+notice it.
+"""
 
 from __future__ import annotations
 

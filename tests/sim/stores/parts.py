@@ -1,11 +1,13 @@
 """Parts of a metric that begin and end to count, while everything fails.
 
-The metric `p` has two parts. Clients send events to all three, and at random times the coordinator says which parts count. Half of
-the events are timed in a billing period that ended as the run began, and that is sealed in the middle of the run.
+The metric `p` has two parts. Clients send events to all three, and at random times the coordinator says which
+parts count. Half of the events are timed in a billing period that ended as the run began, and that is sealed
+in the middle of the run.
 
 Checked at every copy, at random moments and at the end, against a plain sum of the committed events:
 
-    PART-1  a total has the metric's own events and those of the parts that count, less those of the part that is subtracted
+    PART-1  a total has the metric's own events and those of the parts that count, less those of the part that
+            is subtracted
     PART-2  a part that doesn't count changes no total
     SEAL-1  the sealed period's total keeps the parts that counted when it was sealed
     WHY-1   the lines by which a total is explained add up to it
@@ -124,7 +126,8 @@ class Parts:
             last = next((r for _, _, r in reversed(records) if r.uid == self._uids[WHOLE]), None)
             if known and (last is None or last.version != self._record.version):
                 raise SimulationError(
-                    f"PART-1: partition {number} goes by version {0 if last is None else last.version} of {WHOLE}, "
+                    f"PART-1: partition {number} goes by version {0 if last is None else last.version} of "
+                    f"{WHOLE}, "
                     f"not {self._record.version}"
                 )
 
@@ -147,7 +150,8 @@ class Parts:
             if found != wanted:
                 name = "PART-1" if found[0] == wanted[0] else "SEAL-1"
                 raise SimulationError(
-                    f"{name}: {process} partition {number} at {partition.applied}: account {account} has {found} on the two "
+                    f"{name}: {process} partition {number} at {partition.applied}: account {account} has "
+                    f"{found} on the two "
                     f"days, not {wanted}"
                 )
             lines = [0, 0]
@@ -155,13 +159,15 @@ class Parts:
                 lines[row.bucket] += int128.from_bytes(row.stats.sum) * (-1 if row.subtracts else 1)
             if lines != wanted:
                 raise SimulationError(
-                    f"WHY-1: {process} partition {number}: the lines of account {account} add up to {lines}, not {wanted}"
+                    f"WHY-1: {process} partition {number}: the lines of account {account} add up to {lines}, "
+                    f"not {wanted}"
                 )
 
     def _totals(self, number: int, end: int) -> dict[tuple[int, int], int]:
         """Return the right totals by account and day, as of an offset."""
         checkers, whole = self._s.checkers, self._uids[WHOLE]
-        # Which parts count on each day: a record that comes after the first day was sealed concerns only the second.
+        # Which parts count on each day: a record that comes after the first day was sealed concerns only the
+        # second.
         counting: list[dict[int, int]] = [{}, {}]
         for offset, append_ns, record in checkers.schemas[number]:
             if record.uid == whole and offset < end:

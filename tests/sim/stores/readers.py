@@ -1,8 +1,8 @@
 """Reads during the run and after it, for READ-1.
 
-Every event has its own value, so a total tells which events it has. It must have all events acknowledged before the
-read began, and no others than sent ones. At one leader totals never go back. At the end every total equals the
-model's.
+Every event has its own value, so a total tells which events it has. It must have all events acknowledged
+before the read began, and no others than sent ones. At one leader totals never go back. At the end every
+total equals the model's.
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ class Readers:
             if count < least:
                 raise_later(
                     SimulationError(
-                        f"READ-1: {process} counts {count} events of account {account} and {metric} in partition "
+                        f"READ-1: {process} counts {count} events of account {account} and {metric} in "
+                        "partition "
                         f"{number}, {least} were acknowledged before it was asked"
                     )
                 )
@@ -152,7 +153,8 @@ class Readers:
             found = error if error is not None else _sum(result)
             if found != total:
                 self._s.defect = self._s.defect or SimulationError(
-                    f"FOLD-1: {process} says {found} of account {account} and {metric} in partition {number}, the log "
+                    f"FOLD-1: {process} says {found} of account {account} and {metric} in partition "
+                    f"{number}, the log "
                     f"counts to {total}"
                 )
 

@@ -1,8 +1,8 @@
 """The profile `stores`: replicated stores and their coordinator, with clients, faults and checkers.
 
-The first phase tests safety: for some virtual seconds clients write and read while faults happen, and all invariants
-are checked after every turn. Then all faults end, and the cluster has to be alive: writes succeed, all calls are
-answered, and copies become equal. At the end the ledger, the log and the totals are compared.
+The first phase tests safety: for some virtual seconds clients write and read while faults happen, and all
+invariants are checked after every turn. Then all faults end, and the cluster has to be alive: writes succeed,
+all calls are answered, and copies become equal. At the end the ledger, the log and the totals are compared.
 """
 
 from __future__ import annotations
@@ -280,8 +280,8 @@ class Simulation(Members):
             Failure: an invariant was violated.
         """
         try:
-            # Archived files have few events, so that many are merged and some are full. With a home they are smaller
-            # still.
+            # Archived files have few events, so that many are merged and some are full. With a home they are
+            # smaller still.
             base_rows, rows_max = (10, 60) if self.has_home else (40, 360)
             with (
                 reported(self),
@@ -405,7 +405,8 @@ class Simulation(Members):
                 if partition.applied != end or replica.high_watermark != end or replica.log.log_end != end:
                     return (
                         f"{process} partition {number} has applied {partition.applied}, committed "
-                        f"{replica.high_watermark}, written {replica.log.log_end} of {end}; it is {replica.role.value}"
+                        f"{replica.high_watermark}, written {replica.log.log_end} of {end}; it is "
+                        f"{replica.role.value}"
                     )
                 parts = None if process.node is None else process.node.parts
                 archiver = None if parts is None else parts.archiver

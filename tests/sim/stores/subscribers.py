@@ -1,11 +1,13 @@
 """The alerts role and its subscribers: ALERT-1 from end to end.
 
-Instances run the real tail, windows and source on their own loops. They ask the stores through the simulated network
-and learn the leaders from the coordinator. They keep no state: an instance that dies comes back empty. Subscribers
-ask any instance, with the SDK's own buffer and cursors. They die now and then, and go on from the last saved offsets.
+Instances run the real tail, windows and source on their own loops. They ask the stores through the simulated
+network and learn the leaders from the coordinator. They keep no state: an instance that dies comes back
+empty. Subscribers ask any instance, with the SDK's own buffer and cursors. They die now and then, and go on
+from the last saved offsets.
 
-Every answer is compared with `alerts.Crossings`: between the cursor of the request and the cursor of the answer lie
-exactly the returned records, in order. At the end every subscriber has reached the end of every partition.
+Every answer is compared with `alerts.Crossings`: between the cursor of the request and the cursor of the
+answer lie exactly the returned records, in order. At the end every subscriber has reached the end of every
+partition.
 """
 
 from __future__ import annotations
@@ -370,7 +372,8 @@ class Subscriber:
             for record in self._matching(number, begin.get(number, 0), end):
                 if record.id not in self.handled:
                     raise SimulationError(
-                        f"ALERT-1: {self.name} goes on at {end} in partition {number}, and has not handled {record}"
+                        f"ALERT-1: {self.name} goes on at {end} in partition {number}, and has not handled "
+                        f"{record}"
                     )
 
     def unfinished(self) -> str:
@@ -468,7 +471,8 @@ class Subscribers:
             end = batch.next.get(number, -1)
             if not 0 <= end <= crossings.end:
                 raise SimulationError(
-                    f"ALERT-1: {who} is to go on at {end} in partition {number}, whose records end at {crossings.end}"
+                    f"ALERT-1: {who} is to go on at {end} in partition {number}, whose records end at "
+                    f"{crossings.end}"
                 )
             if fetch.since is None:
                 continue
@@ -482,7 +486,8 @@ class Subscribers:
             ]
             if end < start or found != expected:
                 raise SimulationError(
-                    f"ALERT-1: {who} got {[alert.id for alert in found]} of partition {number} from {start} to {end}, "
+                    f"ALERT-1: {who} got {[alert.id for alert in found]} of partition {number} from {start} "
+                    f"to {end}, "
                     f"where {[record.id for record in expected]} are"
                 )
         if fetch.since is None and batch.alerts:

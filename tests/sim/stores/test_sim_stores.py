@@ -60,7 +60,9 @@ def test_sim_nothing_goes_wrong() -> None:
 
 @pytest.mark.parametrize("seeds", batches(range(30_000, 30_040), pytest.mark.long))
 def test_sim_unavailable_is_right(seeds: range) -> None:
-    """If a majority of copies is lost, a partition may stay unavailable, but never goes on with less than it had."""
+    """If a majority of copies is lost, a partition may stay unavailable, but never goes on with less than it
+    had.
+    """
     options = Options(
         is_destructive=True, kinds=("wipe", "rot", "power", "kill_all", "isolate", "storm"), mean_ms=250
     )
@@ -69,5 +71,8 @@ def test_sim_unavailable_is_right(seeds: range) -> None:
 
 @pytest.mark.ci
 def test_sim_new_histories() -> None:
-    """New histories skip positions of alerts again and again. Every copy agrees, and no subscriber misses a record."""
+    """New histories skip positions of alerts again and again.
+
+    Every copy agrees, and no subscriber misses a record.
+    """
     PROFILE.check(range(50_000, 50_002), Options(histories=True))

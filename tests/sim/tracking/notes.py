@@ -1,4 +1,5 @@
-"""What applications were told about tracked events and local takes, and the rules that the stored events have to meet.
+"""What applications were told about tracked events and local takes, and the rules that the stored events have
+to meet.
 
 TRACK-1  an event that `track` has accepted is stored once, also if its process dies
 SHARE-1  no take passes a hard limit, or is timed after its grant has expired
@@ -44,7 +45,10 @@ class Notes:
         self.open: set[str] = set()
 
     async def check(self, client: AsyncClient, *, is_exact: bool) -> int:
-        """Check the account's stored events, and return their number. `is_exact`: all shares have had time to go back, and all was taken."""
+        """Check the account's stored events, and return their number.
+
+        `is_exact`: all shares have had time to go back, and all was taken.
+        """
         events = [event async for event in client.list_events(self.account, 0, TIME_END_NS, page_size=10_000)]
         withdrawn = {voided.event.offset async for voided in client.list_voided(self.account, TAKEN)}
         taken = [event for event in events if event.metric_code == TAKEN and event.offset not in withdrawn]

@@ -1,6 +1,8 @@
-"""The profile `tracking`: applications share an outbox, track events and take locally, while they and the service fail.
+"""The profile `tracking`: applications share an outbox, track events and take locally, while they and the
+service fail.
 
-`notes` has the rules. The outbox is a real folder with real locks: its calls never wait, so a seed still determines a run.
+`notes` has the rules. The outbox is a real folder with real locks: its calls never wait, so a seed still
+determines a run.
 """
 
 from __future__ import annotations
@@ -188,7 +190,9 @@ class TrackingSimulation(CallSimulation):
                     pass
 
     def _settle(self) -> None:
-        """Wait until the service is at rest, and the applications have had time to store events and release shares."""
+        """Wait until the service is at rest, and the applications have had time to store events and release
+        shares.
+        """
         self._go(self._is_at_rest, "at rest")
         for application in self._applications:
             assert application.loop is not None, "all processes run again"

@@ -1,11 +1,11 @@
 """The coordinator: the real state machine of keys and leases, and each process's connection to it.
 
-`Etcd` holds the state and runs leases on the world's time. While it is away, it answers no calls and no lease runs
-out. When it comes back, every lease has its full time again, as after a change of etcd's own leader.
+`Etcd` holds the state and runs leases on the world's time. While it is away, it answers no calls and no lease
+runs out. When it comes back, every lease has its full time again, as after a change of etcd's own leader.
 
-`SimCoordinator` is the port as one process sees it. Request and answer of every call travel over the network's links,
-either of which may be cut. Then the call fails at its deadline, although a mutation may have taken effect. A watch
-stalls while its link is cut, and loses no event.
+`SimCoordinator` is the port as one process sees it. Request and answer of every call travel over the
+network's links, either of which may be cut. Then the call fails at its deadline, although a mutation may have
+taken effect. A watch stalls while its link is cut, and loses no event.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A process's disk: a `MemoryDisk` that can end the process at any write, and whose syncs take time.
 
-The memory disk knows which bytes are durable. Every change also passes a `Gate`, which counts changes, ends the
-process at a chosen one, and refuses changes of a dead process. A write-ahead log's group is written at once and
-synced later (`SimDisk.deferring`), so a crash in between can lose or tear it.
+The memory disk knows which bytes are durable. Every change also passes a `Gate`, which counts changes, ends
+the process at a chosen one, and refuses changes of a dead process. A write-ahead log's group is written at
+once and synced later (`SimDisk.deferring`), so a crash in between can lose or tear it.
 """
 
 from __future__ import annotations
@@ -148,8 +148,8 @@ class SimWalThreads:
         wal: the log.
         on_synced: called with each group once it is durable.
         on_failed: called once when the log has failed.
-        process: the process of the threads, with `later(delay_ns, call, *args)`, `gate`, `sync_delay_ns()` and
-            `durable(group, recorded_end)`.
+        process: the process of the threads, with `later(delay_ns, call, *args)`, `gate`, `sync_delay_ns()`
+            and `durable(group, recorded_end)`.
     """
 
     def __init__(self, wal: Any, *, on_synced: Any, on_failed: Any, process: Any) -> None:

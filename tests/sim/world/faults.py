@@ -1,8 +1,8 @@
 """The faults of a run: a schedule drawn from the seed.
 
-Each seed enables some kinds of faults and leaves out the others, because a schedule with a little of everything hides
-defects that need many faults of one kind. The seed also draws how often they come. Damage is bounded: unless the
-profile allows unavailability, a majority of each partition's members keeps its copy.
+Each seed enables some kinds of faults and leaves out the others, because a schedule with a little of
+everything hides defects that need many faults of one kind. The seed also draws how often they come. Damage is
+bounded: unless the profile allows unavailability, a majority of each partition's members keeps its copy.
 """
 
 from __future__ import annotations
@@ -342,8 +342,8 @@ class Faults:
     def _is_whole(self, process: Process) -> bool:
         """Return whether every copy that was on a damaged disk has been discarded and replaced.
 
-        A copy that wasn't discarded may still turn out to be damaged: a later start notices bits that are rarely
-        read, as in the head of a group.
+        A copy that wasn't discarded may still turn out to be damaged: a later start notices bits that are
+        rarely read, as in the head of a group.
         """
         store = process.store
         if store is None:

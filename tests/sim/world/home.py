@@ -1,7 +1,7 @@
 """The archives' home: one place for all processes. No process may delete another one's objects.
 
-Each process reaches it through its own `SimTarget`, which fails now and then, and may end the process at any change,
-as its disk may. Committed objects stay, whatever happens to the process.
+Each process reaches it through its own `SimTarget`, which fails now and then, and may end the process at any
+change, as its disk may. Committed objects stay, whatever happens to the process.
 """
 
 from __future__ import annotations

@@ -14,7 +14,9 @@ from .loop import is_defect
 
 @contextlib.contextmanager
 def logged_defects(found: Callable[[str, BaseException], None]) -> Iterator[None]:
-    """Tell a function of each error that is logged with its traceback within the block, unless callers handle its type."""
+    """Tell a function of each error that is logged with its traceback within the block, unless callers handle
+    its type.
+    """
 
     def log(logger: logging.Logger, message: str, *_: Any, exc_info: Any = False, **__: Any) -> None:
         error = exc_info if isinstance(exc_info, BaseException) else sys.exception() if exc_info else None

@@ -1,12 +1,12 @@
 """Virtual time: one scheduler for the whole simulation, and an event loop for each simulated process.
 
-`World` keeps a heap of (time, sequence) events. Everything in a simulation runs from it, so one seed is one history.
-A process has its own `ProcessLoop`, an asyncio loop without any I/O. Its callbacks run in turns, as asyncio runs
-them, each a little later than the call that scheduled it. So a loop that polls without waiting moves time on and is
-noticed.
+`World` keeps a heap of (time, sequence) events. Everything in a simulation runs from it, so one seed is one
+history. A process has its own `ProcessLoop`, an asyncio loop without any I/O. Its callbacks run in turns, as
+asyncio runs them, each a little later than the call that scheduled it. So a loop that polls without waiting
+moves time on and is noticed.
 
-A process can be frozen: nothing of it runs, and its timers fire late. It can be killed: nothing of it ever runs
-again, even in the middle of a call. `Crash` is how a port of a dead process ends the running call.
+A process can be frozen: nothing of it runs, and its timers fire late. It can be killed: nothing of it ever
+runs again, even in the middle of a call. `Crash` is how a port of a dead process ends the running call.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class World:
         self.events = 0
         self.events_max = events_max
         self.is_halted = False  # ends the run at once, because a check has failed
-        # The loop that asyncio takes for the running one. It changes only at another loop's turn, as each change is a
-        # system call.
+        # The loop that asyncio takes for the running one. It changes only at another loop's turn, as each
+        # change is a system call.
         self.running: ProcessLoop | None = None
         self.graveyard: list[Any] = []  # the tasks of dead processes, collected between runs
         self._heap: list[_Event] = []
@@ -82,7 +82,10 @@ class World:
         self._sequence = itertools.count()
 
     def at(self, when_ns: int, call: Callable[..., object], *args: Any) -> None:
-        """Schedule a call at a time. Calls at the same time happen in the order in which they were scheduled."""
+        """Schedule a call at a time.
+
+        Calls at the same time happen in the order in which they were scheduled.
+        """
         self.after(when_ns - self.now_ns, call, *args)
 
     def after(self, delay_ns: int, call: Callable[..., object], *args: Any) -> None:
@@ -146,7 +149,10 @@ class World:
 
 
 class _Handle(Timer):
-    """A call that waits in a loop. `context` is None once the call is cancelled: asyncio only ever cancels its handles."""
+    """A call that waits in a loop.
+
+    `context` is None once the call is cancelled: asyncio only ever cancels its handles.
+    """
 
     __slots__ = ("args", "callback", "context")
     __init__ = object.__init__  # a constructor would take as long as all the rest

@@ -1,8 +1,8 @@
 """The network: one-way links that lose, delay, double and reorder messages, and can be cut one by one.
 
-A link is an ordered pair of names. Messages between stores are datagrams, because stores may rely on nothing more.
-Requests of clients and to the coordinator are lost only if a link is cut; their senders simulate lost connections
-themselves, by retrying under the same identity.
+A link is an ordered pair of names. Messages between stores are datagrams, because stores may rely on nothing
+more. Requests of clients and to the coordinator are lost only if a link is cut; their senders simulate lost
+connections themselves, by retrying under the same identity.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """One store as a process that lives, dies and starts again: the real node between simulated ports.
 
-A process's disk, name and clock rate survive its death. Everything else belongs to one life: the loop, the gate
-before the disk, the connection to the coordinator, the `StoreNode`.
+A process's disk, name and clock rate survive its death. Everything else belongs to one life: the loop, the
+gate before the disk, the connection to the coordinator, the `StoreNode`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ class ChanceHistories(Histories):
 
 
 class Process:
-    """A store's process. A subclass may serve it differently: `_serve` and `_end` are its beginning and its end.
+    """A store's process.
+
+    A subclass may serve it differently: `_serve` and `_end` are its beginning and its end.
 
     Attributes:
         name: its node id, and its name in the network.
@@ -283,8 +285,8 @@ class Process:
                 if parts.archiver.keeper is not None:
                     self.homed += parts.archiver.keeper.sent_bytes
             self.spilled += parts.spilling.spilled_units + parts.spilling.spilled_alerts
-            # Partitions reserve much address space, which a run with many lives would use up. They go with the
-            # next life: the call in which the process dies may still look at them on its way out.
+            # Partitions reserve much address space, which a run with many lives would use up. They go with
+            # the next life: the call in which the process dies may still look at them on its way out.
             self._buried += parts.store.partitions.values()
         self.node = self.coordinator = None
         self.is_serving = False
@@ -357,7 +359,10 @@ class Process:
         return self._rng.randint(low, high)
 
     def begin_copy(self, number: int, group: int) -> None:
-        """Note that a partition's new copy begins in a group of the log. Older groups say nothing about it."""
+        """Note that a partition's new copy begins in a group of the log.
+
+        Older groups say nothing about it.
+        """
         self._copies_begin[number] = group
         self.durable_ends[number] = 0
 
@@ -391,7 +396,9 @@ class Process:
                 raise WouldWaitError(pages.load)
 
     async def _offload(self, call: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """Run a thread's work: of archive and totals after a delay, so that much happens in between; all else at once."""
+        """Run a thread's work: of archive and totals after a delay, so that much happens in between; all else
+        at once.
+        """
         rng = self._archive_rng
         if rng is None or not call.__module__.startswith(self.slow_modules):
             return call(*args, **options)

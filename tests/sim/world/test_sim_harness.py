@@ -154,7 +154,10 @@ def test_sim_endless_polling_is_noticed() -> None:
 
 
 def test_sim_network_loses_doubles_and_reorders() -> None:
-    """A bad network loses, doubles and reorders messages. A cut link lets none through, in its direction only."""
+    """A bad network loses, doubles and reorders messages.
+
+    A cut link lets none through, in its direction only.
+    """
     machine = Machine()
     network = machine.network
     network.weather = Weather(loss=0.2, doubled=0.2, slow=0.3)
@@ -333,7 +336,9 @@ def test_sim_lease_ends_when_told() -> None:
 
 
 def test_a_copy_that_is_gone_counts_for_what_it_had_only() -> None:
-    """A discarded copy's log counts neither for another record with the same end, nor for long, nor under another id."""
+    """A discarded copy's log counts neither for another record with the same end, nor for long, nor under
+    another id.
+    """
     machine = Machine()
     checkers = Checkers(machine.world, random.Random(1), machine.trace, Ledger(), {}, 1)
     index = PartitionIndex(0, 10)

@@ -1,11 +1,13 @@
 """Simulated TCP: connections between processes, by way of the links of `Network`.
 
-A `WiredLoop` is a process's loop whose `create_connection` and `listen` work, so that clients and servers run as they
-are. Bytes arrive in order, and each piece takes its time. A cut link loses none: the sender's machine sends them again until
-they arrive, however late. So an old request may take effect long after its caller gave up.
+A `WiredLoop` is a process's loop whose `create_connection` and `listen` work, so that clients and servers run
+as they are. Bytes arrive in order, and each piece takes its time. A cut link loses none: the sender's machine
+sends them again until they arrive, however late. So an old request may take effect long after its caller gave
+up.
 
-A process that is killed resets its connections, or ends them behind the bytes that it has written. A machine without power says
-nothing: the other end hears of the loss when it sends something to the machine's next life. A frozen process reads later.
+A process that is killed resets its connections, or ends them behind the bytes that it has written. A machine
+without power says nothing: the other end hears of the loss when it sends something to the machine's next
+life. A frozen process reads later.
 """
 
 from __future__ import annotations

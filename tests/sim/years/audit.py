@@ -32,7 +32,8 @@ class Audit:
     async def _read(self, what: str, span: Span, kept: dt.datetime, call: Any, *, goes: bool = True) -> Any:
         """Return the answer about a range, or None where retention may refuse it.
 
-        The range is answered if it begins at `kept` or later. With `goes`, it is refused if it ends well before.
+        The range is answered if it begins at `kept` or later. With `goes`, it is refused if it ends well
+        before.
         """
         try:
             found = await done(call)

@@ -64,7 +64,10 @@ def replicas(cluster: Cluster) -> Iterator[tuple[str, Partition]]:
 
 
 def old_files(partition: Partition, began: dt.datetime, now: dt.datetime) -> set[str]:
-    """Return the names of a replica's files of months that have long ended. A lifetime's cell lies in an earlier month."""
+    """Return the names of a replica's files of months that have long ended.
+
+    A lifetime's cell lies in an earlier month.
+    """
     fold, end_ns = partition.fold, to_ns(now - AGE_MAX)
     first, end = Ages().cut(to_ns(began - AGE_MAX)), Ages().cut(end_ns)
     cells = [

@@ -1,4 +1,7 @@
-"""The customers of a small business. Each step is a call of the SDK, and the same change of the facts that `bills.model` replays."""
+"""The customers of a small business.
+
+Each step is a call of the SDK, and the same change of the facts that `bills.model` replays.
+"""
 
 from __future__ import annotations
 
@@ -171,7 +174,9 @@ class Customer:
     # ------------------------------------------------------------ events
 
     def _instant(self, start: dt.datetime, end: dt.datetime) -> dt.datetime:
-        """Return a second that no other event has; sometimes at the edge of a billing month or of a month in UTC."""
+        """Return a second that no other event has; sometimes at the edge of a billing month or of a month in
+        UTC.
+        """
         rng = self._rng
         while True:
             time = start + rng.randrange((end - start) // SECOND) * SECOND

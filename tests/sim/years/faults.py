@@ -34,7 +34,8 @@ def draw_kinds(rng: random.Random, *, has_replicas: bool) -> tuple[str, ...]:
 
 
 class MonthFaults(Faults):
-    """Has two more kinds, `full_disk` and `rot_file`, and strikes stores in the middle of their work on months.
+    """Has two more kinds, `full_disk` and `rot_file`, and strikes stores in the middle of their work on
+    months.
 
     Attributes:
         strikes: by kind of work, how many more of its steps pass before a fault.
@@ -52,7 +53,10 @@ class MonthFaults(Faults):
             process.on_name = self._on_name
 
     def draw_strikes(self) -> None:
-        """Choose the work that faults strike in a round. Deletions are rare, so they are chosen more often."""
+        """Choose the work that faults strike in a round.
+
+        Deletions are rare, so they are chosen more often.
+        """
         shares = dict.fromkeys(_STRUCK_WORK, 0.12) | {"deletions": 0.5}
         self.strikes = {
             kind: self._rng.randrange(4) for kind, share in shares.items() if self._rng.random() < share
@@ -66,7 +70,10 @@ class MonthFaults(Faults):
                 self.on_work(kind, process, name)
 
     def on_work(self, kind: str, process: Process | None = None, name: str = "") -> None:
-        """Take notice that a store begins a step, perhaps of writing a file. By default it is the store that runs."""
+        """Take notice that a store begins a step, perhaps of writing a file.
+
+        By default it is the store that runs.
+        """
         self.work[kind] += 1
         if process is None:
             running = (

@@ -33,7 +33,10 @@ class _WaitingMover(Mover):
 
 
 async def move(simulation: Any, folder: Path, settings: Mapping[str, Any], calls: Awaitable[Any]) -> Cluster:
-    """Move a simulation's cluster to twice its partitions, during some calls. Return the new cluster, which doesn't run yet."""
+    """Move a simulation's cluster to twice its partitions, during some calls.
+
+    Return the new cluster, which doesn't run yet.
+    """
     auditor, count = simulation.cluster.auditor, 2 * simulation.cluster.partition_count
     cluster, store, rng = successor_cluster(simulation, "moved-", count, settings)
     target = MoveTarget(folder / "data", count, store.name, store.config.wal.segment_bytes)

@@ -1,4 +1,7 @@
-"""Deliberate defects in how ended months leave memory. The profile `years` must notice each, by the invariant that is named."""
+"""Deliberate defects in how ended months leave memory.
+
+The profile `years` must notice each, by the invariant that is named.
+"""
 
 from __future__ import annotations
 

@@ -20,7 +20,10 @@ from .customers import Kept
 
 
 async def move_horizons(gateway: Gateway) -> tuple[Horizons, Horizons]:
-    """Have a gateway delete and announce, until all partitions agree. Return the horizons in force, and the announced ones."""
+    """Have a gateway delete and announce, until all partitions agree.
+
+    Return the horizons in force, and the announced ones.
+    """
     task, has_ended = gateway.loop.create_task(_take_steps(gateway.server.retention)), asyncio.Event()
     task.add_done_callback(lambda _: has_ended.set())
     await has_ended.wait()

@@ -1,13 +1,15 @@
-"""The profile `years`: a small business lives through 8 to 15 months, while its ended months move to files and its stores fail.
+"""The profile `years`: a small business lives through 8 to 15 months, while its ended months move to files
+and its stores fail.
 
-Some seeds also have an erasure, a restore, a move to more partitions, retention, or stores at their memory limit. BILL-1 to BILL-3,
-ERASE-2 and LOG-2 hold, and:
+Some seeds also have an erasure, a restore, a move to more partitions, retention, or stores at their memory
+limit. BILL-1 to BILL-3, ERASE-2 and LOG-2 hold, and:
 
 YEAR-1  totals, levels and balances are the model's, in all months that are kept
 YEAR-2  ended months leave the memory of every replica
 YEAR-3  a damaged old file is found and replaced, though nobody reads it
 YEAR-4  a backup doesn't store an ended month again
-YEAR-5  retention deletes only closed months beyond its settings; it refuses reads and changes of them, and nothing else
+YEAR-5  retention deletes only closed months beyond its settings; it refuses reads and changes of them, and
+        nothing else
 YEAR-6  a repeated grant stays a duplicate
 YEAR-7  a store at its memory limit refuses new accounts and values, and nothing else
 YEAR-8  `tallymark check data` finds nothing in the folder of an undamaged store
@@ -230,7 +232,10 @@ class YearSimulation(RoundSimulation, Members):
         self._check_digests()
 
     def _rotten_files(self) -> list[str]:
-        """Return the rotten files that stores still have. Where a verifier's next pass is far off, begin it now."""
+        """Return the rotten files that stores still have.
+
+        Where a verifier's next pass is far off, begin it now.
+        """
         found = self.faults.rotten_files()
         for process in () if self._verifies_often else found:
             if process.store is not None:
@@ -455,7 +460,9 @@ class YearSimulation(RoundSimulation, Members):
         self.world.run(self.world.now_ns + SECOND)
 
     def _check_backups(self) -> None:
-        """Check that a backup after a month without late changes shares the older months' files with the last backup."""
+        """Check that a backup after a month without late changes shares the older months' files with the last
+        backup.
+        """
         self._pass(2 * DAY + 2 * HOUR)
         self._shed()
         first, time = self._work(self._back_up()), self._now

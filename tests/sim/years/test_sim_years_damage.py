@@ -1,4 +1,6 @@
-"""A call that meets a damaged old file at the leader is answered by another replica, before any verifier finds the damage."""
+"""A call that meets a damaged old file at the leader is answered by another replica, before any verifier
+finds the damage.
+"""
 
 from __future__ import annotations
 

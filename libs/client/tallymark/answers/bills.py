@@ -40,7 +40,10 @@ class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
-    """A bill's line for an adjustment of an earlier bill. `change` refers to a metric's total or to a feature's overage."""
+    """A bill's line for an adjustment of an earlier bill.
+
+    `change` refers to a metric's total or to a feature's overage.
+    """
 
     feature: str  # the feature's code; "" if a metric's line is adjusted
     decimals: int  # the number of decimal places in `change` and `included`

@@ -1,4 +1,7 @@
-"""The result types for corrections and adjustments. Totals are integers scaled by the metric's `total_decimals`."""
+"""The result types for corrections and adjustments.
+
+Totals are integers scaled by the metric's `total_decimals`.
+"""
 
 from __future__ import annotations
 
@@ -47,10 +50,12 @@ class CorrectionEffect(msgspec.Struct, frozen=True, kw_only=True):
     change_count: int  # the number of totals that change, including those not listed
     examples: list[StoredEvent]  # a sample of the covered events
     firsts: list[StoredEvent]  # with `repeats=True`: for each example, the earlier event that it duplicates
-    # After a revert: the metrics that were backfilled without the corrected events. The server backfills them again.
+    # After a revert: the metrics that were backfilled without the corrected events. The server backfills them
+    # again.
     uncorrected: list[str]
     is_new: bool  # False if an earlier call already did all the work
-    # In a preview: the accounts that are joined into the chosen account. The correction doesn't cover their events.
+    # In a preview: the accounts that are joined into the chosen account. The correction doesn't cover their
+    # events.
     joined: list[str] = []
 
 
@@ -60,14 +65,16 @@ class Correction(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     reason: str
     author: str
-    # "incomplete" means that the operation is still running, or that an older SDK was interrupted: repeat the call.
+    # "incomplete" means that the operation is still running, or that an older SDK was interrupted: repeat the
+    # call.
     state: Literal["in_force", "reverted", "incomplete"]
     events: int  # the number of events covered; only the account's events when listed for one account
     created_at: dt.datetime
     reverted_at: dt.datetime | None  # None unless the correction was reverted
     # How many of the affected accounts were erased; a revert leaves their totals unchanged.
     erased_accounts: int
-    # The correction's definition. When listed for one account, a correction of all accounts omits its conditions.
+    # The correction's definition. When listed for one account, a correction of all accounts omits its
+    # conditions.
     terms: messages.CorrectionTerms
 
     @property
@@ -77,7 +84,10 @@ class Correction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
-    """A change to a line of a closed bill. It is settled on a later bill, by a sender, or by a credit note or an invoice."""
+    """A change to a line of a closed bill.
+
+    It is settled on a later bill, by a sender, or by a credit note or an invoice.
+    """
 
     id: str
     change: TotalChange  # `before` includes earlier adjustments of the same total
@@ -87,7 +97,8 @@ class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
     settled_by: str | None  # "bill", "sender", "credit_note" or "invoice"; None while the adjustment is open
     reference: str  # the bill's month, the sender's id, or the number of the credit note or the invoice
     settled_at: dt.datetime | None  # None while the adjustment is open
-    # The differences of the bill's plan lines: of their `features`, or for the metric "tallymark.plans" of their quantities.
+    # The differences of the bill's plan lines: of their `features`, or for the metric "tallymark.plans" of
+    # their quantities.
     plans: list[PlanLine] = []
 
 

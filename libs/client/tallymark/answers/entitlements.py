@@ -44,10 +44,10 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether an account may use a feature now, and how much it has left. The object is truthy if `allowed` is.
+    """Whether an account may use a feature now, and how much it has left.
 
-    Amounts are stored integers, as in `grant`. A grant's window is its current day, month or year; a one-time grant has
-    a single window.
+    The object is truthy if `allowed` is. Amounts are stored integers, as in `grant`. A grant's window is its
+    current day, month or year; a one-time grant has a single window.
     """
 
     allowed: bool  # whether the grants, and the caps on the whole account, have room now
@@ -78,13 +78,14 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
 class Taken(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `take`, `take_all` or `hold`. The object is truthy if `allowed` is.
 
-    The usual reasons for a refusal are `LIMIT_REACHED` and `NO_FEATURE`. `take_all` also reports invalid events here, with
-    other reasons. Amounts are stored integers, as in `grant`.
+    The usual reasons for a refusal are `LIMIT_REACHED` and `NO_FEATURE`. `take_all` also reports invalid
+    events here, with other reasons. Amounts are stored integers, as in `grant`.
     """
 
     allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
     left: int | None  # the balance after the event, whatever the caps allow; None if unlimited or unknown
-    # When the next recurring grant resets, or for a refusal when another allowance starts before that; None if neither happens.
+    # When the next recurring grant resets, or for a refusal when another allowance starts before that; None
+    # if neither happens.
     resets_at: dt.datetime | None
     reason: Reason | None  # why the event was refused; None if it was not
     message: str = ""  # the reason as readable text
@@ -167,7 +168,9 @@ def _estimate_of(found: PaceEstimate) -> Estimate:
 
 
 def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> bool:
-    """Return whether the event of a grant was stored now; False: it was before. `names_limit`: the event says whether the limit is soft.
+    """Return whether the event of a grant was stored now; False: it was before.
+
+    `names_limit`: the event says whether the limit is soft.
 
     Raises:
         NotFoundError: there is no such feature, or no such grant to change.
@@ -191,8 +194,10 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
         raise NotFoundError(message)
     if reason is Reason.INVALID_GRANT and names_limit:
         message = (
-            f"the grant expires before it starts, or starts during usage whose raw events are past retain_raw_days; or the feature {feature!r} "
-            "can't have soft limits: no metric draws on it, or an older release created it and it must be updated once"
+            "the grant expires before it starts, or starts during usage whose raw events are past "
+            f"retain_raw_days; or the feature {feature!r} "
+            "can't have soft limits: no metric draws on it, or an older release created it and it must be "
+            "updated once"
         )
     raise InvalidRequestError(message, details={"reason": reason})
 

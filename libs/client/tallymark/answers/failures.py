@@ -46,8 +46,8 @@ class IngestError(TallymarkError):
     def retry(self, timeout: float | None = None) -> Any:
         """Resend the call's unresolved events without counting any event twice, and return the whole call's `Receipt`.
 
-        With `AsyncClient`, await the result. Raises the same errors as the original call. Passing the same `Event` objects
-        (not copies) to `ingest` has the same effect.
+        With `AsyncClient`, await the result. Raises the same errors as the original call. Passing the same
+        `Event` objects (not copies) to `ingest` has the same effect.
 
         Args:
             timeout: in seconds; None uses the client's default.
@@ -78,8 +78,8 @@ class IngestNotAllowedError(IngestInvalidRequestError, NotAllowedError):
 class IngestOutcomeUnknownError(IngestError, OutcomeUnknownError):
     """The events may or may not be stored, and it is too late to retry them safely.
 
-    Check with `list_events`, or send them as new `Event` objects: within the deduplication window, events with ids are
-    still recognised as duplicates.
+    Check with `list_events`, or send them as new `Event` objects: within the deduplication window, events
+    with ids are still recognised as duplicates.
     """
 
 

@@ -14,9 +14,13 @@ from tallymark_protocol.periods.boundaries import Period
 
 
 class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
-    """A bill's line for the usage of one feature. Amounts are stored integers, as in `grant`: units times 10^`decimals`."""
+    """A bill's line for the usage of one feature.
 
-    # The part of `over` that arose under a hard limit or in a trial, which the customer did not agree to pay for.
+    Amounts are stored integers, as in `grant`: units times 10^`decimals`.
+    """
+
+    # The part of `over` that arose under a hard limit or in a trial, which the customer did not agree to pay
+    # for.
     over_hard_limit: int
     decimals: int  # the number of decimal places in the amounts
     accounts: list[FeatureUsage]  # each joined account's share; empty if no join affects the line
@@ -31,7 +35,8 @@ class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
     quantity: int  # in an adjustment, the difference
     is_trial: bool
     is_default: bool  # the account had no subscription, so the default plan held
-    # The usage that the plan's own allowance covered in `period`, and the overage; in an adjustment, the differences.
+    # The usage that the plan's own allowance covered in `period`, and the overage; in an adjustment, the
+    # differences.
     features: list[FeatureLine] = []
     account_id: int = 0  # the account that had the plan: the bill's account, or a joined account
     account: str = ""  # its name, or its number as text

@@ -1,7 +1,7 @@
 """`Receipt`, the result of an ingest call: each event's outcome and its position in the log.
 
-Every call creates a `Receipt`, so creating one must be cheap. It keeps the chunks' outcomes as received, and expands them
-per event only when the caller asks for more than a count.
+Every call creates a `Receipt`, so creating one must be cheap. It keeps the chunks' outcomes as received, and
+expands them per event only when the caller asks for more than a count.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class Original(msgspec.Struct, frozen=True):
 
 
 class ChunkState:
-    """The combined outcome of all responses to one chunk. `take` adds a response; the sender counts the attempts."""
+    """The combined outcome of all responses to one chunk.
+
+    `take` adds a response; the sender counts the attempts.
+    """
 
     __slots__ = (
         "ambiguous",
@@ -85,7 +88,8 @@ class ChunkState:
         """Add a receipt to what is known.
 
         Raises:
-            RemoteProtocolError: the receipt isn't one for this chunk, or leaves an event out, which would be taken for stored.
+            RemoteProtocolError: the receipt isn't one for this chunk, or leaves an event out, which would be
+                taken for stored.
         """
         if receipt.partition_count < 1:
             raise RemoteProtocolError("the receipt doesn't give the number of partitions")
@@ -165,8 +169,9 @@ class _Details:
 class Receipt:
     """The outcome of each event of an ingest call. Check `ok`, then `rejected` and `conflicts`.
 
-    Each event is stored, a duplicate, a conflict or rejected. The receipt of an `IngestError` is partial: the remaining
-    events are in `unknown` (they may or may not be stored) or in `not_stored`. The exception's `retry()` resolves them.
+    Each event is stored, a duplicate, a conflict or rejected. The receipt of an `IngestError` is partial: the
+    remaining events are in `unknown` (they may or may not be stored) or in `not_stored`. The exception's
+    `retry()` resolves them.
 
     Attributes:
         n_events: the number of events in the call.
@@ -226,7 +231,10 @@ class Receipt:
 
     @property
     def n_conflicts(self) -> int:
-        """The number of events whose id was already stored with different content. These events are not stored."""
+        """The number of events whose id was already stored with different content.
+
+        These events are not stored.
+        """
         return self._count(Reason.CONFLICT, "conflicts")
 
     @property
@@ -256,7 +264,10 @@ class Receipt:
 
     @property
     def unknown(self) -> list[int]:
-        """The indices of events that may or may not be stored. Empty except in the receipt of an `IngestError`."""
+        """The indices of events that may or may not be stored.
+
+        Empty except in the receipt of an `IngestError`.
+        """
         return [] if self._simple else self._details.unknown
 
     @property
@@ -317,12 +328,18 @@ class Receipt:
         return details
 
     def leave_open(self) -> None:
-        """Count the events that aren't stored as unknown, because the client's queue still sends them. For internal use."""
+        """Count the events that aren't stored as unknown, because the client's queue still sends them.
+
+        For internal use.
+        """
         details = self._details
         details.unknown[:], details.not_stored[:] = sorted(details.unknown + details.not_stored), []
 
     def rooms(self) -> dict[int, Room]:
-        """Return, by event index, the balance that remained after each take. For internal use: see `Taken`."""
+        """Return, by event index, the balance that remained after each take.
+
+        For internal use: see `Taken`.
+        """
         return {
             (part.indices[position]): room
             for part in self._parts

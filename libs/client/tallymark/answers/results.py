@@ -51,8 +51,10 @@ PeriodLike = Period | PeriodSpec | tuple[dt.datetime | int | str, dt.datetime | 
 
 
 ConsistencyLike = Literal["leader", "stale", "quorum"]
-"""Which replica serves a read: the leader, any replica, or the leader after a quorum confirms its leadership. See
-`AsyncClient.query`."""
+"""Which replica serves a read: the leader, any replica, or the leader after a quorum confirms its leadership.
+
+See `AsyncClient.query`.
+"""
 
 T = TypeVar("T")
 _AGGREGATIONS: Final = {int(kind): aggregation_of(kind) for kind in AggType}
@@ -74,8 +76,8 @@ OTHER: Final = Other.OTHER
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
     """The statistics of a set of events.
 
-    `total` is in the metric's units. `sum`, `min`, `max` and `last_value` are exact stored integers, in the same scale as
-    `Event.value`.
+    `total` is in the metric's units. `sum`, `min`, `max` and `last_value` are exact stored integers, in the
+    same scale as `Event.value`.
     """
 
     count: int = 0  # the number of events; for COUNT_UNIQUE, the number of add and remove operations
@@ -87,14 +89,15 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     last_event_at: dt.datetime | None = None
     unique: int | None = None  # the number of distinct values; None unless the metric is COUNT_UNIQUE
     alert_flags: int = 0  # bit i is set if threshold i was crossed (whole billing periods only)
-    # The result of the metric's aggregation, in units if the metric has `decimals`. None for MAX, MIN, LATEST and AVERAGE
-    # without events. Averages and amounts over time are rounded once, to six more decimals than the metric has.
+    # The result of the metric's aggregation, in units if the metric has `decimals`. None for MAX, MIN, LATEST
+    # and AVERAGE without events. Averages and amounts over time are rounded once, to six more decimals than
+    # the metric has.
     total: int | Decimal | None = None
     # The number of accounts with events; None unless the query was for one total over all accounts.
     accounts: int | None = None
     last_event_ns: int | None = None  # `last_event_at` in exact nanoseconds since the Unix epoch
-    # For TIME_SUM and TIME_AVERAGE metrics only: the exact numbers before any division. For these metrics, `count` and `sum`
-    # describe the level changes in the period.
+    # For TIME_SUM and TIME_AVERAGE metrics only: the exact numbers before any division. For these metrics,
+    # `count` and `sum` describe the level changes in the period.
     held: Held | None = None
     decimals: int | None = None  # the metric's `decimals`; set only together with `held`
 
@@ -124,15 +127,16 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     value: Totals  # the totals
     period: Period  # the time range that the totals cover
     as_of: dict[int, int]  # by partition, the offset below which events are counted
-    # With `consistency="stale"`: by partition, how many offsets the replica knows that it is behind. Missing means 0.
+    # With `consistency="stale"`: by partition, how many offsets the replica knows that it is behind. Missing
+    # means 0.
     lag: dict[int, int] = {}
-    # With `consistency="stale"`: by partition, the milliseconds since the replica last heard from a leader, or -1 if it has
-    # not since it started. Missing means 0.
+    # With `consistency="stale"`: by partition, the milliseconds since the replica last heard from a leader,
+    # or -1 if it has not since it started. Missing means 0.
     silence_ms: dict[int, int] = {}
-    # By partition, an (offset, time in nanoseconds) pair for ordering `StoredEvent`s the way `last_value` does. Events at or
-    # after the offset are ordered by the earlier of `timestamp_ns` and `stored_at_ns`. Events before the offset are ordered
-    # by `timestamp_ns`, capped at the pair's time when compared with an event after the offset. A partition that isn't
-    # listed has no such offset.
+    # By partition, an (offset, time in nanoseconds) pair for ordering `StoredEvent`s the way `last_value`
+    # does. Events at or after the offset are ordered by the earlier of `timestamp_ns` and `stored_at_ns`.
+    # Events before the offset are ordered by `timestamp_ns`, capped at the pair's time when compared with an
+    # event after the offset. A partition that isn't listed has no such offset.
     ordered: dict[int, tuple[int, int]] = {}
     loads: list[str] = []  # the names of the loads included in the totals
 
@@ -259,7 +263,10 @@ class StoredEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def id_text(self) -> str:
-        """The id as text, as event lists show it. Bytes appear as hexadecimal digits; an event without an id gives ""."""
+        """The id as text, as event lists show it.
+
+        Bytes appear as hexadecimal digits; an event without an id gives "".
+        """
         return "" if self.id is None else text_of_event_id(self.id)
 
 
@@ -276,7 +283,10 @@ class LatestEvent(msgspec.Struct, frozen=True):
 
 
 class StoredEvents(list[StoredEvent]):
-    """A page of events, in log order. Pass `next` as `cursor` to read the following page; it is "" on the last page."""
+    """A page of events, in log order.
+
+    Pass `next` as `cursor` to read the following page; it is "" on the last page.
+    """
 
     next: str
 
@@ -284,11 +294,11 @@ class StoredEvents(list[StoredEvent]):
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
     """A record that an account crossed a metric's threshold or a feature's alert threshold.
 
-    `id` is stable across reads, so use it to detect redeliveries. It is built from the partition, the event's offset, the
-    threshold's index in the metric's list, and the metric's uid.
+    `id` is stable across reads, so use it to detect redeliveries. It is built from the partition, the event's
+    offset, the threshold's index in the metric's list, and the metric's uid.
 
-    For a feature's alert, `threshold_code` is a percentage such as "80%", "pace", or "below" with the amount in `threshold_value`.
-    `feature`, `used`, `included` and `left` are None in a metric's alert.
+    For a feature's alert, `threshold_code` is a percentage such as "80%", "pace", or "below" with the amount
+    in `threshold_value`. `feature`, `used`, `included` and `left` are None in a metric's alert.
     """
 
     id: str
@@ -321,8 +331,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
 class Alerts(list[Alert]):
     """A page of alerts, ordered within each partition.
 
-    Pass `next` as `since` to continue after this page, even if the page is empty. `more` is True if further alerts already
-    exist. `as_of`, `lag` and `silence_ms` are as in `Usage`.
+    Pass `next` as `since` to continue after this page, even if the page is empty. `more` is True if further
+    alerts already exist. `as_of`, `lag` and `silence_ms` are as in `Usage`.
     """
 
     next: dict[int, int]
@@ -347,7 +357,8 @@ def totals_of(
     aggregation = _AGGREGATIONS.get(result.agg_type)
     if aggregation is None:
         raise RemoteProtocolError(
-            f"the server's release has an aggregation, {result.agg_type}, that this SDK doesn't know: install that release's SDK"
+            f"the server's release has an aggregation, {result.agg_type}, that this SDK doesn't know: "
+            "install that release's SDK"
         )
     if stats is None:
         stats = Stats(unique=0 if aggregation.counts_distinct else None)
@@ -560,7 +571,8 @@ def check_period_known(period: PeriodSpec | Period, refusal: InvalidRequestError
     """
     if isinstance(period, PeriodSpec) and period.kind in NEWER_KINDS:
         raise InvalidRequestError(
-            f"the server is too old to resolve a {period.kind.replace('_', ' ')}: update the server, or ask for "
+            f"the server is too old to resolve a {period.kind.replace('_', ' ')}: update the server, or ask "
+            "for "
             "the time between two instants, each with its offset from UTC",
             code=ErrorCode.UNSUPPORTED_VERSION,
         ) from refusal
@@ -582,12 +594,13 @@ def period_of_argument(period: PeriodLike) -> PeriodSpec:
         period = Period.between(*period)
     if not isinstance(period, (Period, PeriodSpec)):
         raise InvalidRequestError(
-            f"a period is a Period, current_month() and the like, or (start, end), not {type(period).__name__}"
+            "a period is a Period, current_month() and the like, or (start, end), not "
+            f"{type(period).__name__}"
         )
     if isinstance(period, Period):
-        # `Period(a, b)` keeps two whole numbers as they are. If both lie within the first second or half hour of
-        # 1970, they are present-day times in a coarser unit than nanoseconds. Numbers in microseconds are let
-        # through: they would be whole days of January 1970, which a series has.
+        # `Period(a, b)` keeps two whole numbers as they are. If both lie within the first second or half hour
+        # of 1970, they are present-day times in a coarser unit than nanoseconds. Numbers in microseconds are
+        # let through: they would be whole days of January 1970, which a series has.
         unit = coarse_unit(period.start_ns)
         if unit in {"seconds", "milliseconds"} and unit == coarse_unit(period.end_ns):
             instant_of_argument(period.start_ns)  # raises, and says which unit it seems to be

@@ -1,4 +1,7 @@
-"""The result types of `plans.what_if`, and their conversion from wire messages. Amounts are stored integers, as in `grant`."""
+"""The result types of `plans.what_if`, and their conversion from wire messages.
+
+Amounts are stored integers, as in `grant`.
+"""
 
 from __future__ import annotations
 

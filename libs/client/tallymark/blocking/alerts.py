@@ -1,7 +1,7 @@
 """Alert subscriptions of the blocking client.
 
-The client's background thread reads alerts ahead, and the caller's thread waits for them and takes them from the buffer. An
-interrupted wait therefore loses no alert, and `close` from another thread ends the wait.
+The client's background thread reads alerts ahead, and the caller's thread waits for them and takes them from
+the buffer. An interrupted wait therefore loses no alert, and `close` from another thread ends the wait.
 """
 
 from __future__ import annotations
@@ -20,13 +20,16 @@ from tallymark_protocol.messages import AlertRecord
 
 
 class BlockingAlertSubscription:
-    """The blocking version of `AlertSubscription`. Only one thread may iterate over it, but any thread may close it."""
+    """The blocking version of `AlertSubscription`.
+
+    Only one thread may iterate over it, but any thread may close it.
+    """
 
     def __init__(self, client: BlockingCalls, asked: AlertSubscription) -> None:
         self._client = client
         self._feed = asked._feed
-        # Guards the feed and the fields below. Taken by itself, because entering a condition runs Python code, in
-        # which an interrupt could leave the lock held.
+        # Guards the feed and the fields below. Taken by itself, because entering a condition runs Python
+        # code, in which an interrupt could leave the lock held.
         self._lock = threading.RLock()
         self._news = threading.Condition(self._lock)
         self._reader = asked._reader
@@ -67,8 +70,8 @@ class BlockingAlertSubscription:
 
     def _take(self, timeout: float | None) -> Alert | None:
         """Wait for the next alert. Return None after the timeout, or if the subscription was closed."""
-        # Before any lock: a fork may have copied a lock that another thread held, and the child doesn't have that
-        # thread.
+        # Before any lock: a fork may have copied a lock that another thread held, and the child doesn't have
+        # that thread.
         reader = self._reader
         reader.check()
         if not self._closed:
@@ -78,7 +81,8 @@ class BlockingAlertSubscription:
                 raise InvalidRequestError("another thread waits for this subscription's next alert")
             self._is_taking = True
             try:
-                # `_poll` takes the alert under the lock that is still held here, so no interrupt comes between.
+                # `_poll` takes the alert under the lock that is still held here, so no interrupt comes
+                # between.
                 self._news.wait_for(self._poll, timeout)
                 record, self._found = self._found, None
             finally:

@@ -1,8 +1,8 @@
 """`Client`, which offers the methods of `AsyncClient` to code without an event loop.
 
-The client owns a background thread with an event loop, and submits each call to it. Any number of threads may share a client;
-each thread blocks on its own call. After a fork, the client in the child process starts a new thread on its first call.
-In the uWSGI process that forks the workers, the thread ends with each call.
+The client owns a background thread with an event loop, and submits each call to it. Any number of threads may
+share a client; each thread blocks on its own call. After a fork, the client in the child process starts a new
+thread on its first call. In the uWSGI process that forks the workers, the thread ends with each call.
 """
 
 from __future__ import annotations
@@ -47,15 +47,17 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 class Client(BlockingCalls):
     """A blocking, thread-safe Tallymark client, for code without an event loop.
 
-    Use it as `with Client(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last. Every method has the
-    same arguments, results and errors as in `AsyncClient`, and blocks until it is done.
+    Use it as `with Client(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last.
+    Every method has the same arguments, results and errors as in `AsyncClient`, and blocks until it is done.
 
-    Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in seconds.
+    Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in
+    seconds.
 
     Args:
         addresses: gateway addresses, as "host:port". The client uses any gateway that responds.
         timeout: the default `timeout` of every call, in seconds.
-        key: a key or a customer token, if the cluster requires one. None uses the environment variable `TALLYMARK_KEY`, if set.
+        key: a key or a customer token, if the cluster requires one. None uses the environment variable
+            `TALLYMARK_KEY`, if set.
         tls: how to encrypt connections, as for `AsyncClient`.
         outbox: a folder in which tracked events wait, as for `AsyncClient`.
         outbox_bytes: the most that tracked events may fill, in the folder or in memory.
@@ -188,7 +190,10 @@ class Client(BlockingCalls):
 
     @contextlib.contextmanager
     def _awake(self) -> Iterator[None]:
-        """Keep the thread for the duration of a block. A resting client ends it afterwards, unless a subscription needs it."""
+        """Keep the thread for the duration of a block.
+
+        A resting client ends it afterwards, unless a subscription needs it.
+        """
         self._rests = self._rests and hosts.may_fork_in_c()  # without a master, that process becomes a worker
         if not self._rests:
             yield
@@ -224,7 +229,8 @@ class Client(BlockingCalls):
 
     # ------------------------------------------------------------ calls
 
-    # These calls stay on the caller's thread if they can: a switch of threads takes many times as long as they do.
+    # These calls stay on the caller's thread if they can: a switch of threads takes many times as long as
+    # they do.
 
     @like(AsyncClient.track)
     def track(self, event: Event) -> None:

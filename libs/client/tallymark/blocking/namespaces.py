@@ -83,7 +83,10 @@ class Caps(Namespace):
 
 
 class Accounts(Namespace):
-    """Account names, billing days, joins and erasures: `client.accounts` of a `Client`. The blocking version of `AsyncAccounts`."""
+    """Account names, billing days, joins and erasures: `client.accounts` of a `Client`.
+
+    The blocking version of `AsyncAccounts`.
+    """
 
     list = iterating(AsyncAccounts.list)
     page = blocking(AsyncAccounts.page)
@@ -99,7 +102,10 @@ class Accounts(Namespace):
 
 
 class BlockingLoads(Namespace):
-    """Bulk loads: `client.loads` of a `Client`. The blocking version of `AsyncLoads`, which explains loads."""
+    """Bulk loads: `client.loads` of a `Client`.
+
+    The blocking version of `AsyncLoads`, which explains loads.
+    """
 
     create = blocking(AsyncLoads.create)
     begin = blocking(AsyncLoads.begin)
@@ -117,7 +123,10 @@ class BlockingLoads(Namespace):
 
 
 class Corrections(Namespace):
-    """Named corrections: `client.corrections` of a `Client`. The blocking version of `AsyncCorrections`, which explains them."""
+    """Named corrections: `client.corrections` of a `Client`.
+
+    The blocking version of `AsyncCorrections`, which explains them.
+    """
 
     preview = blocking(AsyncCorrections.preview)
     apply = blocking(AsyncCorrections.apply)
@@ -127,20 +136,29 @@ class Corrections(Namespace):
 
 
 class Adjustments(Namespace):
-    """Changes to closed bills: `client.adjustments` of a `Client`. The blocking version of `AsyncAdjustments`."""
+    """Changes to closed bills: `client.adjustments` of a `Client`.
+
+    The blocking version of `AsyncAdjustments`.
+    """
 
     list = blocking(AsyncAdjustments.list)
     settle = blocking(AsyncAdjustments.settle)
 
 
 class Operations(Namespace):
-    """The cluster's audit log: `client.operations` of a `Client`. The blocking version of `AsyncOperations`."""
+    """The cluster's audit log: `client.operations` of a `Client`.
+
+    The blocking version of `AsyncOperations`.
+    """
 
     list = iterating(AsyncOperations.list)
 
 
 class Webhooks(Namespace):
-    """Webhooks that receive alerts: `client.webhooks` of a `Client`. The blocking version of `AsyncWebhooks`."""
+    """Webhooks that receive alerts: `client.webhooks` of a `Client`.
+
+    The blocking version of `AsyncWebhooks`.
+    """
 
     create = blocking(AsyncWebhooks.create)
     list = blocking(AsyncWebhooks.list)
@@ -151,7 +169,10 @@ class Webhooks(Namespace):
 
 
 class Senders(Namespace):
-    """Server jobs that report usage: `client.senders` of a `Client`. The blocking version of `AsyncSenders`."""
+    """Server jobs that report usage: `client.senders` of a `Client`.
+
+    The blocking version of `AsyncSenders`.
+    """
 
     create = blocking(AsyncSenders.create)
     list = blocking(AsyncSenders.list)
@@ -165,7 +186,10 @@ class Senders(Namespace):
 
 
 class BlockingKeys(Namespace):
-    """Keys and customer tokens: `client.keys` of a `Client`. The blocking version of `AsyncKeys`, which lists the required rights."""
+    """Keys and customer tokens: `client.keys` of a `Client`.
+
+    The blocking version of `AsyncKeys`, which lists the required rights.
+    """
 
     create = blocking(AsyncKeys.create)
     list = blocking(AsyncKeys.list)

@@ -19,8 +19,8 @@ T = TypeVar("T")
 class _Call(Generic[T]):
     """A coroutine that another thread waits for. All methods run on the loop, where no interrupts come.
 
-    A future of `concurrent.futures` won't do: an interrupt at the wrong moment would leave its lock held, and the
-    loop waiting for that lock.
+    A future of `concurrent.futures` won't do: an interrupt at the wrong moment would leave its lock held, and
+    the loop waiting for that lock.
 
     Attributes:
         ended: is released once, at the end.
@@ -80,8 +80,8 @@ class LoopThread:
     """A daemon thread that runs an event loop until it is stopped."""
 
     def __init__(self) -> None:
-        # Guards the field below. Reentrant, because a signal handler may close the client in the middle of a call. A
-        # forked child doesn't use its copy, which a thread of the parent may have held.
+        # Guards the field below. Reentrant, because a signal handler may close the client in the middle of a
+        # call. A forked child doesn't use its copy, which a thread of the parent may have held.
         self._lock = threading.RLock()
         self._stopped = False  # whether the loop was told to stop, and would never run a new coroutine
         started, self._ended = hosts.new_lock(), hosts.new_lock()

@@ -1,7 +1,7 @@
 """Decorators that derive blocking methods from asynchronous methods.
 
-A derived method keeps the name, parameters and docstring of the asynchronous method, so that readers, editors and type checkers
-see the same signature.
+A derived method keeps the name, parameters and docstring of the asynchronous method, so that readers, editors
+and type checkers see the same signature.
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ class BlockingCalls:
             raise TypeError(f"{type(self).__qualname__}.{method.__name__}{wrong[len(called) :]}") from None
 
     def _iterate(self, items: AsyncIterator[T], count: int = _PAGE) -> Iterator[T]:
-        """Iterate over what an asynchronous iterator has. Only a page costs a switch of threads, not every item."""
+        """Iterate over what an asynchronous iterator has.
+
+        Only a page costs a switch of threads, not every item.
+        """
         while page := self._wait(_take(items, count)):
             yield from page
             if len(page) < count:
@@ -99,9 +102,11 @@ def _dress(own: Any, method: Callable[..., Any], returned: object) -> None:
     # Programs that read the types look for their names in `__module__`.
     functools.update_wrapper(own, method, assigned=("__module__", "__name__", "__doc__"))
     own.__annotations__ = {**method.__annotations__, "return": returned}
-    # Parameters that begin with an underscore are for the services of this project, which have no blocking client.
+    # Parameters that begin with an underscore are for the services of this project, which have no blocking
+    # client.
     internal = [name for name in own.__annotations__ if name[0] == "_"]
-    # Other signatures are found by `__wrapped__` when somebody asks: to make them takes time in each `import tallymark`.
+    # Other signatures are found by `__wrapped__` when somebody asks: to make them takes time in each
+    # `import tallymark`.
     if internal or returned != method.__annotations__["return"]:
         shown = inspect.signature(method)
         parameters = [one for name, one in shown.parameters.items() if name not in internal]

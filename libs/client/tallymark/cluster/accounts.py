@@ -59,21 +59,23 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     ) -> Billing:
         """Set an account's billing day and time zone, and return the resulting `Billing`.
 
-        Limits, exports, and the current and last billing period then follow the account's billing months. The first billing
-        day takes effect immediately: the first month ends on that day. A later change takes effect when the current billing
-        month ends. The call is idempotent.
+        Limits, exports, and the current and last billing period then follow the account's billing months. The
+        first billing day takes effect immediately: the first month ends on that day. A later change takes
+        effect when the current billing month ends. The call is idempotent.
 
         Args:
             account: the account's name or number.
-            day: the day of the month, 1 to 31, on which billing months start at 00:00. Shorter months use their last
-                day. An account that keeps its day also keeps the time of day that a subscription's anchor has set.
+            day: the day of the month, 1 to 31, on which billing months start at 00:00. Shorter months use
+                their last day. An account that keeps its day also keeps the time of day that a subscription's
+                anchor has set.
             time_zone: an IANA name, such as "Europe/Berlin".
-            since: a date in that zone from which the first billing day applies, instead of now. This shifts past months, so
-                it is refused if the account used a feature in them.
+            since: a date in that zone from which the first billing day applies, instead of now. This shifts
+                past months, so it is refused if the account used a feature in them.
             timeout: in seconds, including retries.
 
         Raises:
-            InvalidRequestError: the day or the time zone is invalid, or the billing day can't apply from `since`.
+            InvalidRequestError: the day or the time zone is invalid, or the billing day can't apply from
+                `since`.
         """
         if not isinstance(time_zone, str):
             raise InvalidRequestError(
@@ -99,7 +101,10 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
         return billing_of(found) if found.day else None
 
     async def list(self, *, prefix: str = "", timeout: float | None = None) -> AsyncIterator[NamedAccount]:
-        """Iterate over the accounts whose names start with `prefix`, in byte order of the names. `timeout` applies per page."""
+        """Iterate over the accounts whose names start with `prefix`, in byte order of the names.
+
+        `timeout` applies per page.
+        """
         after = ""
         while True:
             found = await self.page(prefix=prefix, after=after, limit=_PAGE, timeout=timeout)
@@ -119,8 +124,9 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     async def forget(self, name: str, *, timeout: float | None = None) -> NamedAccount:
         """Remove an account's name, and return the account. Its usage remains under its number.
 
-        The name disappears from responses immediately, and from logs, checkpoints and backups as they are replaced. If new
-        events arrive under the name, it maps to the same number again. `erase` removes more data, and permanently.
+        The name disappears from responses immediately, and from logs, checkpoints and backups as they are
+        replaced. If new events arrive under the name, it maps to the same number again. `erase` removes more
+        data, and permanently.
 
         Raises:
             NotFoundError: no account has this name.

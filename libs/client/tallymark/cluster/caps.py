@@ -20,9 +20,10 @@ from tallymark_protocol.wire.codec import checked
 
 
 class AsyncCaps:
-    """The caps of accounts: `client.caps`. Caps for many accounts belong in a `Feature`, or in a plan's `Allowance`.
+    """The caps of accounts: `client.caps`.
 
-    Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service doesn't respond in time.
+    Caps for many accounts belong in a `Feature`, or in a plan's `Allowance`. Every call takes `timeout`, in
+    seconds, and raises `UnavailableError` if the service doesn't respond in time.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -65,18 +66,18 @@ class AsyncCaps:
         by_customer: bool = False,
         timeout: float | None = None,
     ) -> builtins.list[CapState]:
-        """Give an account a cap, in place of the feature's or the plan's cap with the same code. Return its caps of the feature.
+        """Give an account a cap, in place of the feature's or the plan's cap with the same code.
 
-        The cap keeps its count, unless it counts other usage or has other windows than before. The call is idempotent. A key without
-        the `read` right gets an empty list.
+        Return its caps of the feature. The cap keeps its count, unless it counts other usage or has other
+        windows than before. The call is idempotent. A key without the `read` right gets an empty list.
 
         Args:
             account: the account's name or number.
             feature: the feature's code.
             cap: without an amount, it lifts the cap that it replaces.
             expires_at: when the former cap holds again; None means never.
-            by_customer: set the cap as the customer's own, which holds besides all other caps and can't be higher than them. With a
-                customer token, this is always so.
+            by_customer: set the cap as the customer's own, which holds besides all other caps and can't be
+                higher than them. With a customer token, this is always so.
             timeout: in seconds, including retries.
 
         Raises:

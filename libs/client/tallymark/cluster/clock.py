@@ -30,9 +30,10 @@ class AsyncClockCalls(AsyncTrackCalls):
         to: ClockInstant | None = None,
         timeout: float | None = None,
     ) -> dt.datetime:
-        """Move a server's test clock forward, and return its time once everything that was due has happened. Needs the `admin` right.
+        """Move a server's test clock forward, and return its time once everything that was due has happened.
 
-        Connected clients store their tracked events first. Without arguments the clock stays, and only the due work is done.
+        Needs the `admin` right. Connected clients store their tracked events first. Without arguments the
+        clock stays, and only the due work is done.
 
         Args:
             months: calendar months in UTC. One month after January 31 is the last day of February.
@@ -40,12 +41,14 @@ class AsyncClockCalls(AsyncTrackCalls):
             hours: added to the other parts.
             minutes: added to the other parts.
             seconds: added to the other parts.
-            to: the time to move to, in place of a duration: an aware datetime, RFC 3339 text, or a date for its start in UTC.
+            to: the time to move to, in place of a duration: an aware datetime, RFC 3339 text, or a date for
+                its start in UTC.
             timeout: in seconds; None: 300.
 
         Raises:
             InvalidRequestError: the server has no test clock, or the time lies in its past.
-            UnavailableError: no response within the timeout, or some of the due work has failed. The clock may have moved.
+            UnavailableError: no response within the timeout, or some of the due work has failed. The clock
+                may have moved.
         """
         call = advance_call(self._next_order(), months, days, hours, minutes, seconds, to)
         return await self._advance(call, timeout)

@@ -1,8 +1,8 @@
 """Compare-and-set updates: read the current state, send a change that is conditional on it, and retry on conflict.
 
-The request names the state that it was based on, and the service refuses it in any other state. A request that arrives after
-its caller timed out therefore can't undo a newer change. While the caller is still waiting, the update is retried against the
-newer state, so two concurrent updates apply one after the other.
+The request names the state that it was based on, and the service refuses it in any other state. A request
+that arrives after its caller timed out therefore can't undo a newer change. While the caller is still
+waiting, the update is retried against the newer state, so two concurrent updates apply one after the other.
 """
 
 from __future__ import annotations

@@ -34,16 +34,20 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AsyncErasureCalls:
-    """The calls of `client.accounts` that erase accounts. They need the `manage` right for all accounts and metrics."""
+    """The calls of `client.accounts` that erase accounts.
+
+    They need the `manage` right for all accounts and metrics.
+    """
 
     _client: AsyncCalls
 
     async def erase(self, account: Account, *, wait: float = 0.0, timeout: float | None = None) -> Erasure:
         """Permanently erase an account's name and the ids and properties of its events, and return the progress.
 
-        The totals remain under the account's number. When the call returns, the account has no name and accepts no events.
-        The cluster cleans its files in the background, and resumes after a crash. The result's `is_finished` says whether
-        that is done. The call is idempotent, and needs the `manage` right for all accounts and metrics.
+        The totals remain under the account's number. When the call returns, the account has no name and
+        accepts no events. The cluster cleans its files in the background, and resumes after a crash. The
+        result's `is_finished` says whether that is done. The call is idempotent, and needs the `manage` right
+        for all accounts and metrics.
 
         Args:
             account: the account's name, even a forgotten one, or its number.
@@ -52,7 +56,8 @@ class AsyncErasureCalls:
 
         Raises:
             NotFoundError: no account has or had this name.
-            InvalidRequestError: another account is joined into this account, and must be erased or separated first.
+            InvalidRequestError: another account is joined into this account, and must be erased or separated
+                first.
             UnavailableError: the service didn't respond in time. The erasure may have started: call again.
         """
         deadline = _deadline(wait)
@@ -74,7 +79,10 @@ class AsyncErasureCalls:
         return await self._awaited(found, deadline, timeout)
 
     async def erasures(self, *, timeout: float | None = None) -> list[Erasure]:
-        """Return all erasures, oldest first. This doesn't check the stores: call `erasure` for an unfinished erasure's progress."""
+        """Return all erasures, oldest first.
+
+        This doesn't check the stores: call `erasure` for an unfinished erasure's progress.
+        """
         return await self._erasures(ErasureList(), timeout)
 
     async def _awaited(self, found: Erasure, deadline: float, timeout: float | None) -> Erasure:

@@ -29,8 +29,8 @@ _KNOWS: Final[dict[str, Any]] = dict.fromkeys(
 class AsyncFeatures:
     """Feature definitions: `client.features`.
 
-    Every call takes `timeout`, in seconds. It raises `UnavailableError` if the service doesn't respond in time, or if a node
-    of the cluster runs a release without support for features.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` if the service doesn't respond in
+    time, or if a node of the cluster runs a release without support for features.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -41,7 +41,8 @@ class AsyncFeatures:
         """Create a feature and return it. From then on, events of its metrics draw on it.
 
         Raises:
-            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing feature equals this one.
+            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing feature
+                equals this one.
             NotFoundError: one of the feature's metrics doesn't exist.
             InvalidRequestError: the definition is invalid.
         """

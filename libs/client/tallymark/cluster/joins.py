@@ -28,7 +28,10 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AsyncJoinCalls:
-    """The calls of `client.accounts` that join accounts. Joins are operations: they continue on the server after a timeout."""
+    """The calls of `client.accounts` that join accounts.
+
+    Joins are operations: they continue on the server after a timeout.
+    """
 
     _client: AsyncCalls
     _operations: AsyncOperations
@@ -38,8 +41,9 @@ class AsyncJoinCalls:
     ) -> Join:
         """Bill an account's usage to another account, in all periods that aren't sealed, and return the `Join`.
 
-        Events stay stored under the account to which they were sent. Totals, rankings, exports and statements of `into` include
-        both accounts, and show no usage for `account`. Limits and alerts remain separate. The call is idempotent.
+        Events stay stored under the account to which they were sent. Totals, rankings, exports and statements
+        of `into` include both accounts, and show no usage for `account`. Limits and alerts remain separate.
+        The call is idempotent.
 
         Args:
             account: the name or number of the account to join.
@@ -49,9 +53,10 @@ class AsyncJoinCalls:
 
         Raises:
             NotFoundError: one of the names belongs to no account.
-            InvalidRequestError: the join would form a chain, the account is joined into a different account, or an account
-                is erased.
-            UnavailableError: the call timed out. If the server received the operation, it finishes it in the background.
+            InvalidRequestError: the join would form a chain, the account is joined into a different account,
+                or an account is erased.
+            UnavailableError: the call timed out. If the server received the operation, it finishes it in the
+                background.
         """
         number, other = [await self._client._registered_number(one, timeout) for one in (account, into)]
         return await self._run(
@@ -63,7 +68,8 @@ class AsyncJoinCalls:
     ) -> Join:
         """Undo an account's join, in all periods that aren't sealed, and return the updated `Join`.
 
-        With `move_credits`, the remainder of the credits that the join moved is moved back. The call is idempotent.
+        With `move_credits`, the remainder of the credits that the join moved is moved back. The call is
+        idempotent.
 
         Raises:
             NotFoundError: the account was never joined.
@@ -80,7 +86,10 @@ class AsyncJoinCalls:
         return [_join_of(info, {}) for info in found.joins if info.is_joined or info.moved is None]
 
     async def _changes(self, number: int, timeout: float | None) -> int:
-        """Return how often an account was joined or separated. A request names that, so that a late one undoes nothing newer."""
+        """Return how often an account was joined or separated.
+
+        A request names that, so that a late one undoes nothing newer.
+        """
         found: JoinsResult = await self._client._call_new(JoinList(number), JoinsResult, timeout)
         return next((info.changes for info in found.joins), 0)
 

@@ -55,8 +55,8 @@ class Keys(list[Key]):
 class AsyncKeys:
     """Keys and customer tokens: `client.keys`.
 
-    Once keys are required, every call except `token` needs the `admin` right. Every call takes `timeout`, in seconds, and
-    raises `UnavailableError` if the service doesn't respond in time.
+    Once keys are required, every call except `token` needs the `admin` right. Every call takes `timeout`, in
+    seconds, and raises `UnavailableError` if the service doesn't respond in time.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -78,7 +78,8 @@ class AsyncKeys:
 
         Args:
             name: identifies the key in lists and in `revoke`.
-            allow: the rights: "ingest", "read", "manage" (metrics, webhooks, account names), "credit", "admin" (keys, the cluster).
+            allow: the rights: "ingest", "read", "manage" (metrics, webhooks, account names), "credit",
+                "admin" (keys, the cluster).
             accounts: restrict the key to these accounts; None allows all.
             metric_codes: restrict the key to these metrics; None allows all.
             expires_in: the key's lifetime, in seconds or as a `timedelta`; None never expires.
@@ -125,7 +126,10 @@ class AsyncKeys:
         return await change(self._client, attempt, timeout)
 
     async def require(self, required: bool = True, *, timeout: float | None = None) -> Keys:
-        """Require a key for every call, and return all keys. With False, the cluster serves anyone who can reach it."""
+        """Require a key for every call, and return all keys.
+
+        With False, the cluster serves anyone who can reach it.
+        """
 
         async def attempt(ask: Ask) -> Keys:
             known: KeysResult = await ask(KeyList(), KeysResult)
@@ -144,9 +148,9 @@ class AsyncKeys:
     ) -> str:
         """Return a customer token, which can read one account's totals.
 
-        Use the token like a key, in a client or over HTTP. It is valid for `expires_in` (seconds or a `timedelta`), but no
-        longer than this client's key. With `sets_caps`, the token can also set the customer's own caps; this client's key
-        then needs the `credit` right.
+        Use the token like a key, in a client or over HTTP. It is valid for `expires_in` (seconds or a
+        `timedelta`), but no longer than this client's key. With `sets_caps`, the token can also set the
+        customer's own caps; this client's key then needs the `credit` right.
         """
         number = await self._client.account_number(account, timeout=timeout)
         message = KeyToken(number, int(_seconds(expires_in)), _issuer, str(account), bool(sets_caps))

@@ -21,12 +21,15 @@ _SHOWN: Final = 10
 
 
 class LoadRepeats(msgspec.Struct, frozen=True, kw_only=True):
-    """The events of a load whose ids the metric already has from another source. Returned by `loads.repeats`."""
+    """The events of a load whose ids the metric already has from another source.
+
+    Returned by `loads.repeats`.
+    """
 
     events: int  # the number of events that were also ingested outside any load
     first: list[StoredEvent]  # up to ten of those events
-    # The number of further events whose ids are in other applied loads: either the same usage, or identical-looking usage
-    # from another source.
+    # The number of further events whose ids are in other applied loads: either the same usage, or
+    # identical-looking usage from another source.
     in_loads: int = 0
 
 

@@ -40,14 +40,15 @@ class LoadVersion(msgspec.Struct, frozen=True, kw_only=True):
 class Load(msgspec.Struct, frozen=True, kw_only=True):
     """A named set of events that count for a metric together.
 
-    To add events, pass `code` as the metric code to `ingest` or `ingest_columns`. A query with that code covers only this load.
+    To add events, pass `code` as the metric code to `ingest` or `ingest_columns`. A query with that code
+    covers only this load.
     """
 
     name: str
     metric_code: str  # the metric that the load counts for
     state: LoadState
-    # The code of the version that the call acted on. From `get` and `list`: the newest staged version, or else the applied
-    # version.
+    # The code of the version that the call acted on. From `get` and `list`: the newest staged version, or
+    # else the applied version.
     code: str
     is_replaced: bool  # whether a complete staged version is waiting to replace the applied version
     created_at: dt.datetime
@@ -59,12 +60,12 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
 class AsyncLoads:
     """Bulk loads that are applied and reverted as a whole: `client.loads`.
 
-    A load's events are durable immediately, but count only between `apply` and `revert`. Both calls are fast, regardless of the
-    number of events. Every call is safe to retry, takes `timeout`, in seconds, and raises `UnavailableError` if the service
-    doesn't respond in time.
+    A load's events are durable immediately, but count only between `apply` and `revert`. Both calls are fast,
+    regardless of the number of events. Every call is safe to retry, takes `timeout`, in seconds, and raises
+    `UnavailableError` if the service doesn't respond in time.
 
-    Several programs can stage versions of the same load without interfering with each other. A request that arrives after its
-    caller timed out never overwrites a newer change.
+    Several programs can stage versions of the same load without interfering with each other. A request that
+    arrives after its caller timed out never overwrites a newer change.
     """
 
     def __init__(self, client: AsyncQueryCalls) -> None:
@@ -81,13 +82,15 @@ class AsyncLoads:
         mark: str = "",
         timeout: float | None = None,
     ) -> Load:
-        """Create a load, or resume a load that is still staged, and return it. Send the events under its `code`.
+        """Create a load, or resume a load that is still staged, and return it.
+
+        Send the events under its `code`.
 
         Args:
             metric_code: the metric that the events count for.
             name: the load's name, such as "aws-2026-11".
-            replace: start a new version. The applied version keeps counting until the new version is applied. A load keeps
-                its last eight staged versions.
+            replace: start a new version. The applied version keeps counting until the new version is applied.
+                A load keeps its last eight staged versions.
             mark: as for `begin`; used only if the call starts a version.
             timeout: in seconds, including retries.
 
@@ -120,8 +123,8 @@ class AsyncLoads:
         Args:
             metric_code: the metric that the events count for.
             name: the load's name.
-            mark: 16 hexadecimal digits that end the version's code; "" picks random digits. A retry with the same mark
-                returns the same version.
+            mark: 16 hexadecimal digits that end the version's code; "" picks random digits. A retry with the
+                same mark returns the same version.
             timeout: in seconds, including retries.
         """
         check_load_name(name)
@@ -135,7 +138,9 @@ class AsyncLoads:
     async def complete(
         self, metric_code: str, name: str, version: Load | str, *, timeout: float | None = None
     ) -> Load:
-        """Declare a version complete so that it can be applied, and return the load. Also resumes a version to add events.
+        """Declare a version complete so that it can be applied, and return the load.
+
+        Also resumes a version to add events.
 
         Raises:
             NotFoundError: a later version replaced this version, or it was discarded.
@@ -151,14 +156,14 @@ class AsyncLoads:
     ) -> Load:
         """Make a version of a load count, replacing any earlier version, and return the load.
 
-        Every total includes the load when the call returns. An event whose id the metric already has then counts twice: use
-        `repeats` to find such events first.
+        Every total includes the load when the call returns. An event whose id the metric already has then
+        counts twice: use `repeats` to find such events first.
 
         Args:
             metric_code: the load's metric.
             name: the load's name.
-            version: the version to apply, or its code. None selects the version that this client last started with `create`
-                and has not applied yet, or else the newest complete version.
+            version: the version to apply, or its code. None selects the version that this client last started
+                with `create` and has not applied yet, or else the newest complete version.
             timeout: in seconds, including retries.
 
         Raises:
@@ -179,7 +184,8 @@ class AsyncLoads:
             )
             if found.applied_code != wanted:
                 raise UnavailableError(
-                    f"a server of an older release applied another version of the load {name!r}: finish the upgrade, and apply "
+                    f"a server of an older release applied another version of the load {name!r}: finish the "
+                    "upgrade, and apply "
                     "this version again",
                     retriable=False,
                 )
@@ -194,8 +200,8 @@ class AsyncLoads:
     ) -> LoadRepeats:
         """Find the events of a load whose ids the metric already has, for example because the file was also ingested directly.
 
-        The service remembers an id for 35 days after it last arrived. The call reads all events of `version`, by default the
-        newest version.
+        The service remembers an id for 35 days after it last arrived. The call reads all events of `version`,
+        by default the newest version.
 
         Raises:
             NotFoundError: the metric has no such load.
@@ -211,7 +217,9 @@ class AsyncLoads:
         return await load_repeats.repeats(self._client, metric_code, code, others, timeout=timeout)
 
     async def revert(self, metric_code: str, name: str, *, timeout: float | None = None) -> Load:
-        """Remove a load from the totals, except in sealed periods, and return it. `apply` makes it count again.
+        """Remove a load from the totals, except in sealed periods, and return it.
+
+        `apply` makes it count again.
 
         Raises:
             NotFoundError: the metric has no such load, or another version was applied during the call.
@@ -237,8 +245,8 @@ class AsyncLoads:
         Args:
             metric_code: the load's metric.
             name: the load's name.
-            version: the newest version to discard, or its code. None selects the version that this client last started with
-                `create`, or else the newest version.
+            version: the newest version to discard, or its code. None selects the version that this client
+                last started with `create`, or else the newest version.
             timeout: in seconds, including retries.
 
         Raises:
@@ -316,7 +324,10 @@ async def _read(ask: Ask, metric_code: str, name: str) -> LoadInfo:
 
 
 def _applicable(info: LoadInfo) -> list[str]:
-    """Return the versions that can be applied. A server of an early release lists none, and applies the newest one, whichever is named."""
+    """Return the versions that can be applied.
+
+    A server of an early release lists none, and applies the newest one, whichever is named.
+    """
     if not info.versions:
         return [info.staged_code or info.code]
     return [info.code, *(version.code for version in info.versions)]
@@ -324,7 +335,8 @@ def _applicable(info: LoadInfo) -> list[str]:
 
 def _ended(name: str) -> NotFoundError:
     return NotFoundError(
-        f"the load {name!r} doesn't have this version any more: a later one took its place, or it was discarded"
+        f"the load {name!r} doesn't have this version any more: a later one took its place, or it was "
+        "discarded"
     )
 
 

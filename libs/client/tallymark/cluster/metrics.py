@@ -31,8 +31,8 @@ _LIST: Final = MetricList(aggregations=len(AggType))
 class AsyncMetrics:
     """Metric definitions: `client.metrics`.
 
-    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service doesn't respond
-    in time (call again), and `InvalidRequestError` if the request can never succeed.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service
+    doesn't respond in time (call again), and `InvalidRequestError` if the request can never succeed.
     """
 
     def __init__(self, client: AsyncQueryCalls) -> None:
@@ -43,7 +43,8 @@ class AsyncMetrics:
         """Create a metric and return its stored schema. Events for the metric are accepted from then on.
 
         Raises:
-            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing schema equals this one.
+            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing schema
+                equals this one.
             InvalidRequestError: the schema is invalid.
         """
         _check_schema(schema)
@@ -58,9 +59,9 @@ class AsyncMetrics:
     async def update(self, schema: MetricSchema, *, timeout: float | None = None) -> MetricSchema:
         """Replace a metric's schema, and return the stored schema.
 
-        An update can add or retire thresholds, add values to a dimension, or change the name and the description. To change part of the
-        schema without overwriting concurrent changes, use `edit`. An update that arrives after its caller timed out never
-        overwrites a newer update.
+        An update can add or retire thresholds, add values to a dimension, or change the name and the
+        description. To change part of the schema without overwriting concurrent changes, use `edit`. An
+        update that arrives after its caller timed out never overwrites a newer update.
 
         Raises:
             NotFoundError: no metric has this code.
@@ -77,10 +78,10 @@ class AsyncMetrics:
     async def edit(
         self, code: str, edited: Callable[[MetricSchema], MetricSchema], *, timeout: float | None = None
     ) -> MetricSchema:
-        """Update a metric with the function `edited`, which maps the current schema to the new one. Return the stored schema.
+        """Update a metric with the function `edited`, which maps the current schema to the new one.
 
-        If the metric changes concurrently, the function is called again with the newer schema. It runs on the client's event
-        loop, which for a `Client` is on a background thread.
+        Return the stored schema. If the metric changes concurrently, the function is called again with the
+        newer schema. It runs on the client's event loop, which for a `Client` is on a background thread.
 
         Raises:
             NotFoundError: no metric has this code.
@@ -118,8 +119,9 @@ class AsyncMetrics:
     async def zones(self, codes: Iterable[str], *, timeout: float | None = None) -> dict[str, ZoneTable]:
         """Return, by metric code, the table of UTC offsets that the metric's days and billing periods follow.
 
-        A table can differ from this machine's time zone data. Its `offset_at(seconds)` returns how many seconds the metric's
-        local time is ahead of UTC at that Unix time. Unknown codes are omitted, and an older server returns no tables.
+        A table can differ from this machine's time zone data. Its `offset_at(seconds)` returns how many
+        seconds the metric's local time is ahead of UTC at that Unix time. Unknown codes are omitted, and an
+        older server returns no tables.
         """
         wanted = list(codes)
         result = await self._call(MetricList(wanted, aggregations=len(AggType)), MetricsResult, timeout)

@@ -75,7 +75,10 @@ class AsyncOperations:
             asked = msgspec.structs.replace(asked, before=page.following)
 
     async def _run(self, request: messages.OperationRequest, timeout: float | None) -> OperationStatus:
-        """Submit an operation, and wait for its end as long as it makes progress. Raises the error with which it has failed."""
+        """Submit an operation, and wait for its end as long as it makes progress.
+
+        Raises the error with which it has failed.
+        """
         client, loop = self._client, asyncio.get_running_loop()
         name = f"{request.__struct_config__.tag}-{client._rng.getrandbits(64):016x}"
         deadline, heartbeats = client._deadline(timeout), 0
@@ -94,7 +97,10 @@ class AsyncOperations:
 
     @contextlib.asynccontextmanager
     async def _reading(self, codes: Sequence[str], timeout: float | None) -> AsyncIterator[None]:
-        """Wait until no operation changes some metrics. Afterwards, raise the error CHANGED if one has run during the block."""
+        """Wait until no operation changes some metrics.
+
+        Afterwards, raise the error CHANGED if one has run during the block.
+        """
         try:
             begun = await self._client._call(OperationsCheck([*codes]), OperationsRevision, timeout)
         except InvalidRequestError as error:

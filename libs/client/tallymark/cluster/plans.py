@@ -31,7 +31,8 @@ _CURSOR: Final = re.compile(
 class AsyncPlans:
     """Plan definitions: `client.plans`.
 
-    Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service doesn't respond in time.
+    Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service doesn't respond in
+    time.
     """
 
     def __init__(self, client: AsyncCalls, operations: AsyncOperations) -> None:
@@ -46,7 +47,8 @@ class AsyncPlans:
         """Create a plan, and return it with its version.
 
         Raises:
-            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing plan equals this one.
+            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing plan
+                equals this one.
             NotFoundError: one of the plan's features doesn't exist.
             InvalidRequestError: the definition is invalid.
         """
@@ -61,8 +63,9 @@ class AsyncPlans:
     async def update(self, plan: Plan, *, timeout: float | None = None) -> Plan:
         """Store a new version of a plan, and return it. An unchanged definition makes no version.
 
-        Subscribers keep their version until you `migrate` them. Accounts on the default plan get the new version immediately.
-        If `plan.version` isn't 0, as in a plan from `get`, the update is refused unless that is still the current version.
+        Subscribers keep their version until you `migrate` them. Accounts on the default plan get the new
+        version immediately. If `plan.version` isn't 0, as in a plan from `get`, the update is refused unless
+        that is still the current version.
 
         Raises:
             NotFoundError: no plan has this code, or one of the features doesn't exist.
@@ -74,7 +77,8 @@ class AsyncPlans:
             current = await self.get(plan.code, timeout=timeout)
             if plan.version not in {0, current.version} and not is_same_definition(plan, current):
                 raise InvalidRequestError(
-                    f"the plan {plan.code!r} is at version {current.version}, not {plan.version}: read it again"
+                    f"the plan {plan.code!r} is at version {current.version}, not {plan.version}: read it "
+                    "again"
                 )
             asked = messages.PlanUpdate(msgspec.structs.replace(plan, version=current.version))
             found: PlansResult = await ask(asked, PlansResult)
@@ -83,7 +87,10 @@ class AsyncPlans:
         return await change(self._client, attempt, timeout)
 
     async def preview(self, plan: Plan, *, timeout: float | None = None) -> Plan:
-        """Return a plan with the version that `create` or `update` would give it, and store nothing. Raises as they do."""
+        """Return a plan with the version that `create` or `update` would give it, and store nothing.
+
+        Raises as they do.
+        """
         check_plan(plan)
         return (await self._ask(messages.PlanPreview(plan), timeout))[0]
 
@@ -98,8 +105,8 @@ class AsyncPlans:
     ) -> WhatIf:
         """Replay the last months of a plan's accounts as if they had had `plan`, and store nothing.
 
-        The result has each account and each feature whose allowance would change: who would have been over or refused, from which
-        day and by how much, beside what has happened.
+        The result has each account and each feature whose allowance would change: who would have been over or
+        refused, from which day and by how much, beside what has happened.
 
         Args:
             plan: a changed plan, a new plan, or a stored version.
@@ -173,7 +180,10 @@ class AsyncPlans:
     async def subscribers(
         self, code: str | None = None, *, timeout: float | None = None
     ) -> AsyncIterator[Subscription]:
-        """Iterate over the current and scheduled subscriptions to a plan, or to all plans. `timeout` applies per page."""
+        """Iterate over the current and scheduled subscriptions to a plan, or to all plans.
+
+        `timeout` applies per page.
+        """
         cursor = None
         while cursor != "":
             found, cursor = await self._page(code, cursor or "", timeout)
@@ -207,15 +217,18 @@ class AsyncPlans:
         preview: bool = False,
         timeout: float | None = None,
     ) -> Migration:
-        """Move a plan's subscribers to another version. They keep their usage, rollover, quantity and overrides.
+        """Move a plan's subscribers to another version.
 
-        This is an operation: the server finishes it even if the caller stops waiting. The call is safe to retry.
+        They keep their usage, rollover, quantity and overrides. This is an operation: the server finishes it
+        even if the caller stops waiting. The call is safe to retry.
 
         Args:
             code: the plan's code.
             version: the version that the subscribers get; None means the current version.
-            from_version: migrate only the subscribers of this version; None means those of every earlier version.
-            when: "now", "month_end" or "term_end". By default, a smaller allowance takes effect at the end of each account's term.
+            from_version: migrate only the subscribers of this version; None means those of every earlier
+                version.
+            when: "now", "month_end" or "term_end". By default, a smaller allowance takes effect at the end of
+                each account's term.
             preview: only return what would change.
             timeout: in seconds, for each step.
 

@@ -50,7 +50,10 @@ _NOTHING: Final = Backlog(amount=0, accounts=0, examples=[])
 
 
 class Unclear(msgspec.Struct, frozen=True, kw_only=True):
-    """A report that the endpoint may or may not have received. Check the endpoint, then call `senders.settle`."""
+    """A report that the endpoint may or may not have received.
+
+    Check the endpoint, then call `senders.settle`.
+    """
 
     identifier: str  # the report's identifier at the endpoint
     account: str
@@ -85,7 +88,8 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     expired: Backlog  # usage that is too old to report: invoice it manually
     unclear: list[Unclear]  # the first reports with an unknown outcome
     unclear_count: int  # the number of all reports with an unknown outcome
-    # Warnings that don't stop reporting, such as that the Stripe key may not query which reports were rejected later.
+    # Warnings that don't stop reporting, such as that the Stripe key may not query which reports were
+    # rejected later.
     notes: list[str]
     shared: Backlog = _NOTHING  # usage of accounts that share their Stripe customer; a part of `behind`
     withheld: Backlog = _NOTHING  # overage under a hard limit or in a trial, which is never reported
@@ -95,15 +99,18 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def uninvoiced_code(self) -> str:
-        """The code of the metric that has `uninvoiced` by account, time and reason. Its first event creates it."""
+        """The code of the metric that has `uninvoiced` by account, time and reason.
+
+        Its first event creates it.
+        """
         return uninvoiced_code(self.id)
 
 
 class AsyncSenders:
     """Server jobs that report usage to Stripe or to a URL: `client.senders`.
 
-    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service doesn't respond
-    in time (call again), and `InvalidRequestError` if the request can never succeed.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service
+    doesn't respond in time (call again), and `InvalidRequestError` if the request can never succeed.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -135,28 +142,33 @@ class AsyncSenders:
     ) -> Sender:
         """Create a sender that reports a metric's usage hour by hour, each unit exactly once, and return it.
 
-        Repeating the call returns the existing sender, and updates its `secret` and `report_time` if they differ. A sender that
-        is deleted and created again reports nothing twice. With a `start` before the deletion, it also misses nothing.
+        Repeating the call returns the existing sender, and updates its `secret` and `report_time` if they
+        differ. A sender that is deleted and created again reports nothing twice. With a `start` before the
+        deletion, it also misses nothing.
 
         Args:
             metric_code: a COUNT or SUM metric.
-            secret: the Stripe secret key. For another URL, a bearer token or "". The service never returns it.
+            secret: the Stripe secret key. For another URL, a bearer token or "". The service never returns
+                it.
             kind: "stripe" or "cloudevents". None means CloudEvents if `url` is given, and Stripe otherwise.
             url: where to send reports; "" uses Stripe's address.
             event_name: the Stripe meter's event name, or the CloudEvents type; "" uses the metric's code.
-            name: a different name creates a separate sender with its own report log, for example for a second Stripe account.
+            name: a different name creates a separate sender with its own report log, for example for a second
+                Stripe account.
             account_ids: report only these accounts, by name or number; None or empty reports all.
             start: report usage from the start of the hour that contains this instant; None means now.
-            report_time: "end" stamps reports with the last second of their hour, "start" with the first. None keeps an
-                existing sender's setting, and means "end" for a new sender.
-            in_units: report decimal values to Stripe, such as 12.5. Otherwise Stripe receives stored integers: 1250 with two
-                decimals. The choice can't change for a meter, because the meter's price depends on it.
+            report_time: "end" stamps reports with the last second of their hour, "start" with the first. None
+                keeps an existing sender's setting, and means "end" for a new sender.
+            in_units: report decimal values to Stripe, such as 12.5. Otherwise Stripe receives stored
+                integers: 1250 with two decimals. The choice can't change for a meter, because the meter's
+                price depends on it.
             timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: no metric has this code.
             AlreadyExistsError: a sender to the same meter exists for different accounts.
-            ServerError: the service runs an older release, which created the sender but ignored `report_time`.
+            ServerError: the service runs an older release, which created the sender but ignored
+                `report_time`.
         """
         wished = accounts_of(account_ids)
         accounts = [
@@ -183,7 +195,8 @@ class AsyncSenders:
             )
         if report_time and made.report_time != report_time:
             raise ServerError(
-                f"the service is of an earlier release, whose reports carry the {made.report_time} of their hour: upgrade it first"
+                f"the service is of an earlier release, whose reports carry the {made.report_time} of their "
+                "hour: upgrade it first"
             )
         return made
 
@@ -216,8 +229,8 @@ class AsyncSenders:
     ) -> Sender:
         """Resume a paused sender, retry refused accounts immediately, and return the sender.
 
-        With `start`, the sender skips all usage before that instant. `start` is required after the cluster was restored from
-        a backup.
+        With `start`, the sender skips all usage before that instant. `start` is required after the cluster
+        was restored from a backup.
 
         Raises:
             NotFoundError: no sender has this id.
@@ -240,10 +253,11 @@ class AsyncSenders:
     async def settle(
         self, sender_id: str, identifier: str, *, taken: bool, timeout: float | None = None
     ) -> Sender:
-        """Record whether the endpoint has a report (`taken`), and return the sender. A missing report's usage is sent again.
+        """Record whether the endpoint has a report (`taken`), and return the sender.
 
-        Check the endpoint first: if it does have the report, `taken=False` makes the usage count twice. An accepted report can
-        also be missing, for example when Stripe rejects it later.
+        A missing report's usage is sent again. Check the endpoint first: if it does have the report,
+        `taken=False` makes the usage count twice. An accepted report can also be missing, for example when
+        Stripe rejects it later.
 
         Raises:
             NotFoundError: there is no such sender or report.
@@ -255,7 +269,8 @@ class AsyncSenders:
     async def set_customers(self, customers: Mapping[Account, str], *, timeout: float | None = None) -> int:
         """Map accounts to Stripe customer ids for all senders, and return how many accounts have a mapping.
 
-        An id of "" removes the account's mapping. An account whose name starts with `cus_` is that customer, and needs no mapping.
+        An id of "" removes the account's mapping. An account whose name starts with `cus_` is that customer,
+        and needs no mapping.
 
         Raises:
             InvalidRequestError: `customers` is empty.

@@ -65,7 +65,10 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DeadLetters(list[DeadLetter]):
-    """A list of dead letters, oldest first. `total` counts all of the webhook's dead letters, including those not listed."""
+    """A list of dead letters, oldest first.
+
+    `total` counts all of the webhook's dead letters, including those not listed.
+    """
 
     total: int
 
@@ -73,8 +76,8 @@ class DeadLetters(list[DeadLetter]):
 class AsyncWebhooks:
     """Webhooks that receive alerts: `client.webhooks`.
 
-    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service doesn't respond
-    in time (call again), and `InvalidRequestError` if the request can never succeed.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service
+    doesn't respond in time (call again), and `InvalidRequestError` if the request can never succeed.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -92,13 +95,15 @@ class AsyncWebhooks:
         from_start: bool = False,
         timeout: float | None = None,
     ) -> Webhook:
-        """Create a webhook and return it. The service posts each alert at least once, signed according to Standard Webhooks.
+        """Create a webhook and return it.
 
-        Only this call returns the `secret` that the receiver needs to verify alerts. Repeating the call with the same secret
+        The service posts each alert at least once, signed according to Standard Webhooks. Only this call
+        returns the `secret` that the receiver needs to verify alerts. Repeating the call with the same secret
         returns the existing webhook.
 
         Args:
-            url: `https://…` or `http://…`. It must resolve to public addresses, unless the service is configured to allow others.
+            url: `https://…` or `http://…`. It must resolve to public addresses, unless the service is
+                configured to allow others.
             secret: "whsec_" followed by the base64 of 24 to 64 bytes; None generates a secret.
             account_ids: post only alerts of these accounts, by name or number; None or empty posts all.
             metric_codes: post only alerts of these metrics; None or empty posts all.

@@ -1,8 +1,9 @@
 """Resolves account names to numbers, and caches the results.
 
-A name's number never changes, so the client doesn't look it up for each event. But the cluster can lose a name that the client
-has cached, when a caller forgets the name or the cluster is restored to an earlier state. Only a lookup registers the name
-again. The client therefore clears its cache when it connects to another gateway, and after `KEPT_SECONDS`.
+A name's number never changes, so the client doesn't look it up for each event. But the cluster can lose a
+name that the client has cached, when a caller forgets the name or the cluster is restored to an earlier
+state. Only a lookup registers the name again. The client therefore clears its cache when it connects to
+another gateway, and after `KEPT_SECONDS`.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ class NameCache:
         Args:
             names: of accounts.
             deadline: on the loop's clock.
-            earlier: why the names are unknown after an earlier try; the cause, if the deadline cuts this try short.
+            earlier: why the names are unknown after an earlier try; the cause, if the deadline cuts this try
+                short.
         """
         refused: dict[str, Refusal] = {}
         asked: list[str] = []
@@ -171,8 +173,8 @@ class NameCache:
 def _cause(result: AccountNumbersResult, earlier: TallymarkError | None) -> TallymarkError:
     """Return why names have no numbers yet.
 
-    The last try before a deadline gives a store a few milliseconds. A store that didn't answer in them is no cause: the
-    cause is the error of the try before.
+    The last try before a deadline gives a store a few milliseconds. A store that didn't answer in them is no
+    cause: the cause is the error of the try before.
     """
     wire = result.unanswered[0].error
     if wire.code == ErrorCode.TIMEOUT and earlier is not None:

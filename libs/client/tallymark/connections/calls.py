@@ -1,7 +1,7 @@
 """`AsyncCalls`, the base class of all client calls: connection checks, deadlines and account number lookup.
 
-Each higher subpackage adds its calls by subclassing a class of a lower subpackage. `AsyncClient` is the final subclass, and
-creates the objects that these classes use.
+Each higher subpackage adds its calls by subclassing a class of a lower subpackage. `AsyncClient` is the final
+subclass, and creates the objects that these classes use.
 """
 
 from __future__ import annotations
@@ -130,7 +130,10 @@ class AsyncCalls:
         return await self.account_number(account, timeout=timeout)
 
     async def _registered_number(self, account: Account, timeout: float | None) -> int:
-        """Return an account's number. Raises NotFoundError for a name that no account has: it may be misspelt."""
+        """Return an account's number.
+
+        Raises NotFoundError for a name that no account has: it may be misspelt.
+        """
         number = await self.account_number(account, timeout=timeout)
         is_name = isinstance(account, str) and not account.isdecimal()
         if (
@@ -201,7 +204,10 @@ class AsyncCalls:
 
 
 async def some_at_once(calls: Iterable[Awaitable[T]], most: int = 4) -> list[T]:
-    """Return the answers to calls, of which a few are under way at a time. No call is begun after one has failed."""
+    """Return the answers to calls, of which a few are under way at a time.
+
+    No call is begun after one has failed.
+    """
     waiting, answers = iter(enumerate(calls)), {}
     errors: list[Exception] = []
 

@@ -41,7 +41,8 @@ def identity_for(addresses: Sequence[str], key: str | None, tls: Tls | None) -> 
             host = _host_of(address)
             if host and not is_loopback(host):
                 raise InvalidRequestError(
-                    f"the key would go to {address} unencrypted: pass tls=True or the path of a CA certificate, "
+                    f"the key would go to {address} unencrypted: pass tls=True or the path of a CA "
+                    "certificate, "
                     "or tls=False if the network is your own"
                 )
     return Identity(key.strip(), _context(tls))

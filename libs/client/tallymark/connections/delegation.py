@@ -12,7 +12,10 @@ from tallymark_protocol.messages import FrameType, Message
 
 
 class Delegation(Protocol):
-    """Sees each call and each chunk before it is sent, in the task that sends it. Both methods raise NotAllowedError."""
+    """Sees each call and each chunk before it is sent, in the task that sends it.
+
+    Both methods raise NotAllowedError.
+    """
 
     def check_call(self, message: Message) -> None:
         """Refuse a call that the current caller may not make."""

@@ -1,8 +1,9 @@
 """Chooses the node to call for each role, and owns a client's links, the cluster topology and the server time.
 
-Chunks go over one gateway link at a time. When that link is lost or draining, a connector tries the next address, with jittered
-backoff, until a gateway responds. Links to query nodes and alerts instances are opened on demand and kept open. The topology
-arrives with the handshake. The client refreshes it every `refresh_seconds`, and when no node of a role responds.
+Chunks go over one gateway link at a time. When that link is lost or draining, a connector tries the next
+address, with jittered backoff, until a gateway responds. Links to query nodes and alerts instances are opened
+on demand and kept open. The topology arrives with the handshake. The client refreshes it every
+`refresh_seconds`, and when no node of a role responds.
 """
 
 from __future__ import annotations
@@ -82,8 +83,8 @@ class Gateways(LinkOwner):
         identity: Identity = NOBODY,
         is_local: bool = False,
         inside: Callable[[str], str] | None = None,
-        # Not the loop's clock, which stands still while the machine sleeps: what is sent afterwards would seem to be as old
-        # as the sleep was long, too old for a store to tell whether it is a repeat.
+        # Not the loop's clock, which stands still while the machine sleeps: what is sent afterwards would
+        # seem to be as old as the sleep was long, too old for a store to tell whether it is a repeat.
         clock_ns: Callable[[], int] = boot_ns,
         delegation: Delegation | None = None,
     ) -> None:
@@ -137,7 +138,8 @@ class Gateways(LinkOwner):
         """Wait for a link for chunks.
 
         Raises:
-            UnavailableError: no gateway could be reached until the deadline, or none of the addresses is that of one.
+            UnavailableError: no gateway could be reached until the deadline, or none of the addresses is that
+                of one.
         """
         if self.link is not None:
             return
@@ -258,7 +260,10 @@ class Gateways(LinkOwner):
                 self.refresh()
 
     async def _watch_clock(self, link: Link) -> None:
-        """Follow a test clock while a link stands. Each call tells the server that the last answer has had its effect."""
+        """Follow a test clock while a link stands.
+
+        Each call tells the server that the last answer has had its effect.
+        """
         seen = failures = 0
         with contextlib.suppress(TallymarkError):
             while link is self.link:
@@ -289,9 +294,10 @@ class Gateways(LinkOwner):
     ) -> T:
         """Send a CALL to a node of a role and return the answer. For calls that can be repeated.
 
-        Tries again until the deadline where the service allows it, and where the connection is lost. The error after the
-        deadline names the last cause: the error `earlier` of the caller, if the deadline cuts the first try short.
-        An error that the service answers has `details["repeated"]` where an earlier try, whose answer was lost, may have taken effect.
+        Tries again until the deadline where the service allows it, and where the connection is lost. The
+        error after the deadline names the last cause: the error `earlier` of the caller, if the deadline cuts
+        the first try short. An error that the service answers has `details["repeated"]` where an earlier try,
+        whose answer was lost, may have taken effect.
         """
         if self.delegation is not None:
             self.delegation.check_call(message)
@@ -314,7 +320,8 @@ class Gateways(LinkOwner):
                         error.details["repeated"] = True
                     raise
                 repeated = repeated or sent
-                # The last try before the deadline is cut short, here or behind the gateway: its timeout is no cause.
+                # The last try before the deadline is cut short, here or behind the gateway: its timeout is no
+                # cause.
                 if last is None or (error.code != ErrorCode.TIMEOUT and self._loop.time() < deadline):
                     last = error
             attempt += 1
@@ -352,7 +359,10 @@ class Gateways(LinkOwner):
         return failures % max(len(self._nodes(role)), 1) == 0
 
     def _nodes(self, role: Role) -> list[str]:
-        """Return the addresses of a role's nodes, apart from gateways. A gateway answers queries where none is known."""
+        """Return the addresses of a role's nodes, apart from gateways.
+
+        A gateway answers queries where none is known.
+        """
         if self.topology is None or role == "ingest":
             return []
         return self.topology.query if role == "query" else self.topology.alerts

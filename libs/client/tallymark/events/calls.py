@@ -1,7 +1,7 @@
 """The client calls that store events: `ingest`, `ingest_columns`, `check_columns` and `take_all`.
 
-An ingest call decides which of its events go into new chunks and which resume unresolved chunks, and builds the
-receipt or the exception. The `sender` module sends and retries the chunks.
+An ingest call decides which of its events go into new chunks and which resume unresolved chunks, and builds
+the receipt or the exception. The `sender` module sends and retries the chunks.
 """
 
 from __future__ import annotations
@@ -199,27 +199,33 @@ class AsyncIngestCalls(AsyncCalls):
     ) -> Receipt:
         """Store events, and return a `Receipt` with each event's outcome.
 
-        An invalid event doesn't fail the call: it appears in `receipt.rejected`. If the outcome of some events is unknown, the
-        call raises an `IngestError`. Then call the exception's `retry()`, or pass the same `Event` objects (not copies) again.
-        Both resume the original requests, so nothing is counted twice. This also works after a timeout or a cancellation. A
-        resumed request keeps its original delivery mode.
+        An invalid event doesn't fail the call: it appears in `receipt.rejected`. If the outcome of some
+        events is unknown, the call raises an `IngestError`. Then call the exception's `retry()`, or pass the
+        same `Event` objects (not copies) again. Both resume the original requests, so nothing is counted
+        twice. This also works after a timeout or a cancellation. A resumed request keeps its original
+        delivery mode.
 
-        The client remembers unresolved events by object identity for 30 minutes, up to 4,096 chunks or 128 MiB. Beyond that,
-        only event ids prevent double counting. To send a second event with the same content, create a new `Event`.
+        The client remembers unresolved events by object identity for 30 minutes, up to 4,096 chunks or 128
+        MiB. Beyond that, only event ids prevent double counting. To send a second event with the same
+        content, create a new `Event`.
 
         Args:
             events: one event or many. The client splits them into several requests if necessary.
-            delivery: SYNC (the default) returns when the events are on the disks of a quorum. ASYNC returns when the leader has
-                them in memory, where a crash can lose them. If any event specifies SYNC, the whole call is SYNC.
+            delivery: SYNC (the default) returns when the events are on the disks of a quorum. ASYNC returns
+                when the leader has them in memory, where a crash can lose them. If any event specifies SYNC,
+                the whole call is SYNC.
             timeout: in seconds, for the whole call, including retries.
 
         Raises:
-            BackpressureError: the service had no capacity for the events before the timeout; wait and call again.
+            BackpressureError: the service had no capacity for the events before the timeout; wait and call
+                again.
             UnavailableError: the service, or one of its partitions, couldn't be reached; call again.
             OutcomeUnknownError: the events may or may not be stored, and it is too late to retry them safely.
             ServerError: the service failed; call again, or check its logs.
-            InvalidRequestError: `events` contains something that isn't an `Event`, or the service refused a whole chunk.
-            IngestError: each error above is also an `IngestError`, with `receipt` and `retry()`, unless an argument is invalid.
+            InvalidRequestError: `events` contains something that isn't an `Event`, or the service refused a
+                whole chunk.
+            IngestError: each error above is also an `IngestError`, with `receipt` and `retry()`, unless an
+                argument is invalid.
         """
         if isinstance(events, list):
             listed = list(events)
@@ -256,8 +262,8 @@ class AsyncIngestCalls(AsyncCalls):
     async def _has_met(self, names: Collection[Any], accounts: Iterable[Any], deadline: float) -> bool:
         """Learn the numbers of a call's new names first where the call may name their accounts by number as well.
 
-        Events of new names are sent later than the others; then an account's events would be stored in another order than
-        they were given. Return whether the events have to be prepared again.
+        Events of new names are sent later than the others; then an account's events would be stored in
+        another order than they were given. Return whether the events have to be prepared again.
         """
         if not names or not (
             any(map(str.isdecimal, names))
@@ -332,20 +338,21 @@ class AsyncIngestCalls(AsyncCalls):
         delivery: DeliveryMode | None = None,
         timeout: float | None = None,
     ) -> Receipt:
-        """Store many events of one metric, given as columns, and return a `Receipt`. Several times faster than `ingest`.
+        """Store many events of one metric, given as columns, and return a `Receipt`.
 
-        Each column is a numpy array of integers, an `array.array`, a list, or a single value for all events. All columns must
-        have the same length. The errors are as for `ingest`. There are no `Event` objects to pass again, so after an
-        `IngestError`, call its `retry()`.
+        Several times faster than `ingest`. Each column is a numpy array of integers, an `array.array`, a
+        list, or a single value for all events. All columns must have the same length. The errors are as for
+        `ingest`. There are no `Event` objects to pass again, so after an `IngestError`, call its `retry()`.
 
         Args:
             metric_code: the metric of all events.
             account_ids: account names, or numbers from 0 to 2^64-1.
             values: integers (use `scale` for decimals), or strings for COUNT_UNIQUE of strings.
             timestamps_ns: event times in nanoseconds since the Unix epoch; None uses the append time.
-            ids: event ids; None sends the events without ids. A two-dimensional numpy array of bytes holds one id per row.
-            properties: for each key, one string for all events, or a list with a string or None (missing) per event.
-                `PropertySets` is faster for many events.
+            ids: event ids; None sends the events without ids. A two-dimensional numpy array of bytes holds
+                one id per row.
+            properties: for each key, one string for all events, or a list with a string or None (missing) per
+                event. `PropertySets` is faster for many events.
             operations: `OperationType` values, for COUNT_UNIQUE metrics.
             delivery: as for `ingest`.
             timeout: in seconds, for the whole call, including retries.
@@ -371,8 +378,8 @@ class AsyncIngestCalls(AsyncCalls):
     ) -> Receipt:
         """Return the `Receipt` that `ingest_columns` would return, without storing any events.
 
-        The receipt's duplicates and conflicts are the events whose ids are already stored. Arguments and errors are as for
-        `ingest_columns`. New account names are still registered.
+        The receipt's duplicates and conflicts are the events whose ids are already stored. Arguments and
+        errors are as for `ingest_columns`. New account names are still registered.
         """
         columns = (metric_code, account_ids, values, timestamps_ns, ids, properties, operations)
         return await self._send_columns(FrameType.LOOK_UP, columns, 0, timeout)
@@ -413,7 +420,8 @@ class AsyncIngestCalls(AsyncCalls):
         An invalid event doesn't raise an error: its result's `reason` and `message` say what is wrong.
 
         Raises:
-            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if the events have ids.
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if the events
+                have ids.
         """
         return await self._take(list(events), timeout)
 
@@ -443,9 +451,9 @@ class AsyncIngestCalls(AsyncCalls):
     ) -> Receipt:
         """Store events of one account in one record of the log, or none of them if one can't be stored.
 
-        An event that is stored already refuses nothing: with ids the call can be repeated. The receipt's `rejected` has the events
-        with a fault; `REFUSED_TOGETHER` is the reason of the others. With `is_brief` nothing is stored later than a moment after the
-        timeout.
+        An event that is stored already refuses nothing: with ids the call can be repeated. The receipt's
+        `rejected` has the events with a fault; `REFUSED_TOGETHER` is the reason of the others. With
+        `is_brief` nothing is stored later than a moment after the timeout.
 
         Raises:
             InvalidRequestError: the events are too many for one request.
@@ -492,7 +500,8 @@ class AsyncIngestCalls(AsyncCalls):
             refused, error = await _Aside(attempt).run(
                 self._names.learn(_names_of(call.unnamed), deadline, error)
             )
-            # Every event belongs to the call's flights before the first of them waits for room, which may fail.
+            # Every event belongs to the call's flights before the first of them waits for room, which may
+            # fail.
             for newcomers, indices in call.newcomers.items():
                 newcomers.place(indices, self._names.numbers, refused, flight_of)
             for flight in call.adopt():
@@ -508,7 +517,10 @@ class AsyncIngestCalls(AsyncCalls):
             await _Aside(attempt).run(asyncio.sleep(pause))
 
     def _settle(self, call: _Call, deadline: float) -> Awaitable[Receipt]:
-        """Send or resume a call's flights. The answer gives the receipt once each flight has ended, or the deadline has passed."""
+        """Send or resume a call's flights.
+
+        The answer gives the receipt once each flight has ended, or the deadline has passed.
+        """
         attempt = _Attempt(self, call)
         if call.newcomers:
             call.adopt()
@@ -553,7 +565,8 @@ class AsyncIngestCalls(AsyncCalls):
             receipt: Receipt = await attempt
             return receipt
         finally:
-            del attempt  # it refers to its exception, and the exception to this frame: large receipts would stay for long
+            # it refers to its exception, and the exception to this frame: large receipts would stay for long
+            del attempt
 
     def _failure(self, call: _Call, cause: TallymarkError | None) -> IngestError:
         """Return the exception of a call, and remember the call's events."""
@@ -581,7 +594,10 @@ class AsyncIngestCalls(AsyncCalls):
         return await self._settle(call, deadline)
 
     def keep(self, receipt: Receipt) -> None:
-        """Remember the events of a finished call whose caller was interrupted before it got the receipt. For internal use."""
+        """Remember the events of a finished call whose caller was interrupted before it got the receipt.
+
+        For internal use.
+        """
         call = _Call(receipt.n_events, receipt._events, Prepared([], []))
         call.flights = [Flight.done(part.chunk) for part in receipt._parts]
         call.parts = receipt._parts

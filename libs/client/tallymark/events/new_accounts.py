@@ -1,8 +1,8 @@
 """Holds events whose account numbers the client has not resolved yet.
 
-Such an event is not in a chunk yet, but several calls may refer to it: a failed call's `retry()`, and a call that was passed
-the same event again. These calls share one `Newcomers` object, as they would share a flight. The event therefore gets exactly
-one flight, whichever call resolves the account number.
+Such an event is not in a chunk yet, but several calls may refer to it: a failed call's `retry()`, and a call
+that was passed the same event again. These calls share one `Newcomers` object, as they would share a flight.
+The event therefore gets exactly one flight, whichever call resolves the account number.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _EVENT_BYTES: Final = 32  # of an event in a chunk, roughly
 
 
 class Newcomers:
-    """The events of one call whose account numbers are unknown. An event's **position** is its index in that call."""
+    """The events of one call whose account numbers are unknown.
+
+    An event's **position** is its index in that call.
+    """
 
     __slots__ = ("_waiting", "bad", "flights", "size")
 

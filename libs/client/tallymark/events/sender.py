@@ -1,6 +1,7 @@
 """Sends a client's chunks: assigns producer ids and sequence numbers, retries, and tracks outcomes.
 
-The sender owns every **flight**: one chunk, from its creation until its outcome is known. A flight has these states::
+The sender owns every **flight**: one chunk, from its creation until its outcome is known. A flight has these
+states::
 
     NEW       the sender has not admitted it                    -> SENT | WAITING
     SENT      a gateway has it and will respond                 -> DONE | FAILED | WAITING | PARKED
@@ -9,13 +10,15 @@ The sender owns every **flight**: one chunk, from its creation until its outcome
     DONE      every event's outcome is known                    end
     FAILED    its outcome can never be known                    end
 
-Once a flight is sent under its identity (producer id, sequence), its bytes never change: each retry sends the same bytes, and
-the store counts them once. A parked flight keeps its identity, so that a later call can resume it. Flights have no tasks of
-their own. Links and timers drive them, and a waiting call is notified through a `Landing` when they finish or are parked.
+Once a flight is sent under its identity (producer id, sequence), its bytes never change: each retry sends the
+same bytes, and the store counts them once. A parked flight keeps its identity, so that a later call can
+resume it. Flights have no tasks of their own. Links and timers drive them, and a waiting call is notified
+through a `Landing` when they finish or are parked.
 
-**The window.** A partition remembers `PRODUCER_WINDOW` sequences per producer. The sender keeps the span from its oldest
-unresolved sequence to its newest below half of that window. When the span would grow larger, the sender continues under a new
-producer id, so that chunks for a partition that briefly has no leader don't block the other partitions.
+**The window.** A partition remembers `PRODUCER_WINDOW` sequences per producer. The sender keeps the span from
+its oldest unresolved sequence to its newest below half of that window. When the span would grow larger, the
+sender continues under a new producer id, so that chunks for a partition that briefly has no leader don't
+block the other partitions.
 """
 
 from __future__ import annotations
@@ -69,7 +72,10 @@ class Forks:
 
     @classmethod
     def add(cls) -> None:
-        """Count one fork. Called before and after it, as other hooks and the parent's threads may run in between."""
+        """Count one fork.
+
+        Called before and after it, as other hooks and the parent's threads may run in between.
+        """
         cls.count += 1
 
 
@@ -78,7 +84,10 @@ if hasattr(os, "register_at_fork"):
 
 
 class FlightState(enum.IntEnum):
-    """The states of a flight; see the module's table. They are integers because sets find integers quickly."""
+    """The states of a flight; see the module's table.
+
+    They are integers because sets find integers quickly.
+    """
 
     NEW = enum.auto()
     SENT = enum.auto()
@@ -110,8 +119,8 @@ class Producer:
 class Waiter(asyncio.Future[Any]):
     """A future that a call awaits. `give_up` is called as soon as the call is cancelled.
 
-    A cancelled task learns of it only in a later turn of the loop. By then the code that cancelled it may have passed
-    the same events to a new call, which must find their chunks.
+    A cancelled task learns of it only in a later turn of the loop. By then the code that cancelled it may
+    have passed the same events to a new call, which must find their chunks.
     """
 
     def cancel(self, msg: Any | None = None) -> bool:
@@ -323,9 +332,10 @@ class Sender:
         unresolved[flight.sequence] = None
 
     def start(self, flight: Flight, deadline: float, landing: Landing) -> bool:
-        """Send a flight that is NEW or PARKED, and have `landing` wait for it. Return False if there is no room for it.
+        """Send a flight that is NEW or PARKED, and have `landing` wait for it.
 
-        A flight that has ended stays as it is, and one that another call has resumed goes on.
+        Return False if there is no room for it. A flight that has ended stays as it is, and one that another
+        call has resumed goes on.
         """
         if self.gateways.delegation is not None:
             self.gateways.delegation.check_chunk(flight.kind, flight.chunk.body)
@@ -335,7 +345,10 @@ class Sender:
         return True
 
     def _admit(self, flight: Flight, deadline: float, landing: Landing) -> None:
-        """Have a call wait for a flight that hasn't ended. Unless the flight is under way, make it active and send it."""
+        """Have a call wait for a flight that hasn't ended.
+
+        Unless the flight is under way, make it active and send it.
+        """
         if flight.state in _ENDED:
             return
         landing.open += 1
@@ -400,8 +413,8 @@ class Sender:
         link = self.gateways.link
         if link is not None and not flight.data:
             assert flight.producer is not None, "an active flight has an identity"
-            # After a fork the other process may have sent the chunk as soon as it had its identity, and the stores
-            # count its time from then.
+            # After a fork the other process may have sent the chunk as soon as it had its identity, and the
+            # stores count its time from then.
             age = now - flight.identified if chunk.ambiguous else 0.0
             flight.expires = now - age + RETRY_SECONDS_MAX
             if flight.is_brief:
@@ -482,7 +495,8 @@ class Sender:
 
     def refused(self, flight: Flight, error: TallymarkError) -> None:
         """Take an error that is the answer to the whole chunk."""
-        # Only these errors say that nothing was stored; any other leaves open whether a partition has stored events.
+        # Only these errors say that nothing was stored; any other leaves open whether a partition has stored
+        # events.
         if error.code not in {ErrorCode.OVERLOADED, ErrorCode.MALFORMED, ErrorCode.TOO_LARGE}:
             flight.chunk.ambiguous = True
         if error.retriable:
@@ -534,7 +548,8 @@ class Sender:
         """Have a call wait for a flight no longer, and park the flight unless another call waits for it as well."""
         if flight.state in _ENDED:
             return
-        # A flight that never found room gets an identity, too: after a fork parent and child may both resume it.
+        # A flight that never found room gets an identity, too: after a fork parent and child may both resume
+        # it.
         if flight.producer is None:
             self._identify(flight, self.loop.time())
         if landing in flight.landings:
@@ -608,8 +623,8 @@ def _failure_error(failure: PartitionFailure) -> TallymarkError:
     """Return the error that tells why a partition gave no outcome."""
     error = failure.error
     if error.code == ErrorCode.SEQUENCE_REUSED:
-        # Parent and child may both resume a chunk that was not sent before the fork, under one identity but with
-        # different first sending times. The store refuses the second one, though its events are stored.
+        # Parent and child may both resume a chunk that was not sent before the fork, under one identity but
+        # with different first sending times. The store refuses the second one, though its events are stored.
         return OutcomeUnknownError("another process has sent a chunk under the same identity, after a fork")
     return error_from_wire(error.code, error.retriable, error.message, error.details)
 
@@ -625,5 +640,6 @@ def timeout_error(last: TallymarkError | None) -> TallymarkError:
 
 def _expired() -> TallymarkError:
     return OutcomeUnknownError(
-        f"a chunk that was first sent over {RETRY_SECONDS_MAX / 60:.0f} minutes ago can't be retried safely any more"
+        f"a chunk that was first sent over {RETRY_SECONDS_MAX / 60:.0f} minutes ago can't be retried safely "
+        "any more"
     )

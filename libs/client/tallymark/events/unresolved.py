@@ -1,12 +1,13 @@
 """Tracks the events of failed ingest calls, so that passing them again resumes their chunks.
 
-When an ingest call fails, callers naturally retry it with the same events. This table looks an event up by object identity,
-and keeps the object alive so that no other object can reuse its identity. The lookup returns the event's flight, which is
-resumed instead of counting the event twice. The call's finished flights are also in the table, because their outcome is known.
-An event that has no flight yet is found through its `Newcomers`.
+When an ingest call fails, callers naturally retry it with the same events. This table looks an event up by
+object identity, and keeps the object alive so that no other object can reuse its identity. The lookup returns
+the event's flight, which is resumed instead of counting the event twice. The call's finished flights are also
+in the table, because their outcome is known. An event that has no flight yet is found through its
+`Newcomers`.
 
-One object may stand for several events: each occurrence is a separate entry, and is claimed once. The table is limited in
-chunks, bytes and age, and evicts the oldest entries first.
+One object may stand for several events: each occurrence is a separate entry, and is claimed once. The table
+is limited in chunks, bytes and age, and evicts the oldest entries first.
 """
 
 from __future__ import annotations

@@ -28,9 +28,9 @@ SETTLED_MAX: Final = 10_000  # adjustments in one operation
 class AsyncAdjustments:
     """Changes to closed bills: `client.adjustments`.
 
-    A closed line never changes. Anything that would change it creates an adjustment instead. An adjustment is immutable and is
-    settled once, for example by closing the next bill, or by a credit note or an invoice recorded with `settle`. Every call is
-    safe to retry, and takes `timeout`, in seconds per step.
+    A closed line never changes. Anything that would change it creates an adjustment instead. An adjustment is
+    immutable and is settled once, for example by closing the next bill, or by a credit note or an invoice
+    recorded with `settle`. Every call is safe to retry, and takes `timeout`, in seconds per step.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -86,15 +86,17 @@ class AsyncAdjustments:
 
         Args:
             metric_code: the adjustments' metric.
-            ids: the adjustments' ids. None settles all open adjustments, and returns all that this document settles.
+            ids: the adjustments' ids. None settles all open adjustments, and returns all that this document
+                settles.
             credit_note: the credit note's number.
             invoice: the invoice's number.
-            account: the account that the adjustments belong to. Required if the key is restricted to accounts.
+            account: the account that the adjustments belong to. Required if the key is restricted to
+                accounts.
             timeout: in seconds, for each step.
 
         Raises:
-            AlreadyExistsError: another document settled one of the adjustments. Adjustments of other accounts may still have
-                been settled.
+            AlreadyExistsError: another document settled one of the adjustments. Adjustments of other accounts
+                may still have been settled.
             NotFoundError: the metric has no such adjustment, or `ids` is None and there is nothing to settle.
             InvalidRequestError: both or neither of `credit_note` and `invoice` are given.
         """

@@ -34,20 +34,22 @@ class AsyncBillCalls(AsyncClusterCalls):
 
         Args:
             account: the account's name or number.
-            period: "current", "last", or a month such as "2026-11", which selects the billing period whose last instant is in
-                that month. A period that an anchor ends during the 1st counts for the month before.
+            period: "current", "last", or a month such as "2026-11", which selects the billing period whose
+                last instant is in that month. A period that an anchor ends during the 1st counts for the
+                month before.
             group_by: dimension keys. Each metric's line is broken down by those keys that the metric has.
             timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: no account has this name.
-            InvalidRequestError: no billing period of the account ends in that month, or two do and neither is the only
-                one with usage or a subscription. `bills` returns both.
+            InvalidRequestError: no billing period of the account ends in that month, or two do and neither is
+                the only one with usage or a subscription. `bills` returns both.
         """
         number = await self._registered_number(account, timeout)
         asked = QueryBills(months_of_argument(period), number, group_by=_listed(group_by))
         page = await bill_page(self, asked, timeout)
-        # A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on it.
+        # A first subscription on the first of a month leaves a bill of a few hours, usually with nothing on
+        # it.
         filled = [one for one in page.bills if not is_empty(one)]
         found = list(bills_of(replace(page, bills=filled or page.bills)))
         if not found:
@@ -57,7 +59,8 @@ class AsyncBillCalls(AsyncClusterCalls):
                 f"{rfc3339(one.period.start_ns)} to {rfc3339(one.period.end_ns)}" for one in found[:2]
             )
             raise InvalidRequestError(
-                f"{len(found)} bills of the account end in this period, such as {periods}: `bills` returns all of them"
+                f"{len(found)} bills of the account end in this period, such as {periods}: `bills` returns "
+                "all of them"
             )
         return found[0]
 
@@ -82,9 +85,10 @@ class AsyncBillCalls(AsyncClusterCalls):
             timeout: in seconds, for each page.
 
         Raises:
-            UnavailableError: with the code `CHANGED`, if a load was applied or reverted or accounts were joined during the
-                iteration. Start again.
-            InvalidRequestError: some accounts' bills can't be computed. Raised after all other bills, and names the accounts.
+            UnavailableError: with the code `CHANGED`, if a load was applied or reverted or accounts were
+                joined during the iteration. Start again.
+            InvalidRequestError: some accounts' bills can't be computed. Raised after all other bills, and
+                names the accounts.
         """
         asked = QueryBills(
             months_of_argument(period),
@@ -102,8 +106,8 @@ class AsyncBillCalls(AsyncClusterCalls):
     ) -> Closed:
         """Close a month's bills whose periods have ended, and return how many were closed.
 
-        A closed bill never changes: later changes become adjustments on a later bill. Closing is an operation, so it continues
-        on the server after a timeout, and is safe to retry.
+        A closed bill never changes: later changes become adjustments on a later bill. Closing is an
+        operation, so it continues on the server after a timeout, and is safe to retry.
 
         Args:
             month: such as "2026-11" or "last-month".
@@ -140,8 +144,9 @@ class AsyncBillCalls(AsyncClusterCalls):
     ) -> AsyncIterator[AccountTotal]:
         """Iterate over one metric's lines on the bills of a period, without adjustments.
 
-        The call first waits for running operations on the metric. With `group_by`, there is one `AccountTotal` per group; a
-        line whose groups are unknown yields one total with an empty `group`. Raises the same errors as `bills`.
+        The call first waits for running operations on the metric. With `group_by`, there is one
+        `AccountTotal` per group; a line whose groups are unknown yields one total with an empty `group`.
+        Raises the same errors as `bills`.
         """
         asked = QueryBills(
             months_of_argument(period), None, [metric_code], [], _listed(group_by), by_line=True

@@ -36,10 +36,10 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> int:
         """Set an account's level, such as stored gigabytes, and return the resulting change as a stored integer.
 
-        Use this when you know the new level rather than the change. The level applies until the account's next level with the
-        same dimension values; changes sent as events count on top of it. If two levels have the same time, the later call wins.
-        The call is therefore safe to retry, and setting the right level corrects a wrong level. The key needs the `ingest` and
-        `read` rights.
+        Use this when you know the new level rather than the change. The level applies until the account's
+        next level with the same dimension values; changes sent as events count on top of it. If two levels
+        have the same time, the later call wins. The call is therefore safe to retry, and setting the right
+        level corrects a wrong level. The key needs the `ingest` and `read` rights.
 
         Args:
             account_id: the account's name or number.
@@ -51,8 +51,8 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
 
         Raises:
             NotFoundError: no metric has this code.
-            InvalidRequestError: the metric has no levels, a property isn't a declared dimension value, or the time is in a
-                sealed period.
+            InvalidRequestError: the metric has no levels, a property isn't a declared dimension value, or the
+                time is in a sealed period.
             UnavailableError, OutcomeUnknownError: call again.
         """
         if isinstance(level, bool) or not isinstance(level, int):
@@ -78,13 +78,13 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> Voided:
         """Remove an event from every total of its metric, and return it as `Voided`.
 
-        The event stays stored, and the call is idempotent. The account's grants are restored as if the event had never arrived.
-        Thresholds still count the event. Pass exactly one of `id` and `place`.
+        The event stays stored, and the call is idempotent. The account's grants are restored as if the event
+        had never arrived. Thresholds still count the event. Pass exactly one of `id` and `place`.
 
         Args:
             account_id: the account's name or number.
-            metric_code: the event's metric. Metrics other than COUNT and SUM are recounted, by a correction named after the
-                event's partition and offset.
+            metric_code: the event's metric. Metrics other than COUNT and SUM are recounted, by a correction
+                named after the event's partition and offset.
             id: the event's id.
             place: the event's (partition, offset), as in `StoredEvent`.
             reason: free text, shown in the account's history.
@@ -113,9 +113,10 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> Voided:
         """Atomically void an event and store a corrected event in its place. Return the original as `Voided`.
 
-        The new event keeps the original's `value`, `timestamp` and `properties` unless they are given. `value` is a stored
-        integer. `properties` is merged into the original's, and a value of None removes that property. The other arguments and
-        the errors are as for `void`. A voided event can't be amended: send a new event instead.
+        The new event keeps the original's `value`, `timestamp` and `properties` unless they are given.
+        `value` is a stored integer. `properties` is merged into the original's, and a value of None removes
+        that property. The other arguments and the errors are as for `void`. A voided event can't be amended:
+        send a new event instead.
         """
         named = {"id": id, "place": place, "reason": reason, "timeout": timeout}
         return await corrections.amend(
@@ -133,8 +134,8 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> AsyncIterator[Voided]:
         """List an account's voided events with event times in `[start, end)`, each with its reason.
 
-        This includes events that a correction removed. `start` and `end` are as for `list_events`. `AsyncClient` returns an
-        asynchronous iterator, and `Client` returns a list.
+        This includes events that a correction removed. `start` and `end` are as for `list_events`.
+        `AsyncClient` returns an asynchronous iterator, and `Client` returns a list.
         """
         return corrections.all_voided(self, account_id, metric_code, start, end, timeout=timeout)
 
@@ -148,16 +149,17 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> Explanation:
         """Return an `Explanation` of an account's total: its events, loads and voided events, and what was refused.
 
-        A month such as "2026-11" selects the range of the metric's line on the account's bill. Raises the same errors as `query`.
+        A month such as "2026-11" selects the range of the metric's line on the account's bill. Raises the
+        same errors as `query`.
         """
         return await explanations.explain(self, account_id, metric_code, period, timeout=timeout)
 
     async def backfill(self, metric_code: str, *, timeout: float | None = None) -> Backfilled:
         """Make a derived metric count the earlier events of its `source` metric, and return how many it received.
 
-        The backfill reaches as far back as raw events exist. The events become a load, which is applied once it is complete.
-        A backfill is an operation, so it continues on the server after a timeout. It also raises the errors of `query`,
-        including when raw events were dropped.
+        The backfill reaches as far back as raw events exist. The events become a load, which is applied once
+        it is complete. A backfill is an operation, so it continues on the server after a timeout. It also
+        raises the errors of `query`, including when raw events were dropped.
 
         Raises:
             InvalidRequestError: the metric's `source` doesn't name another metric.
@@ -175,10 +177,11 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         *,
         timeout: float | None = None,
     ) -> Statement:
-        """Return a closed bill's line, or a sealed total, as a `Statement` with a digest. The same call always returns the same text.
+        """Return a closed bill's line, or a sealed total, as a `Statement` with a digest.
 
-        `period` is a month such as "2026-11", the line's time range, or any range that is sealed because the metric's grace
-        period has passed. The call also raises the errors of `query`.
+        The same call always returns the same text. `period` is a month such as "2026-11", the line's time
+        range, or any range that is sealed because the metric's grace period has passed. The call also raises
+        the errors of `query`.
 
         Raises:
             InvalidRequestError: the bill isn't closed, and the period isn't sealed.

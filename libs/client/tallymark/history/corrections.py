@@ -1,4 +1,7 @@
-"""Voiding and amending single events. The account's partition leader makes the change, or reports that it needs an operation."""
+"""Voiding and amending single events.
+
+The account's partition leader makes the change, or reports that it needs an operation.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,10 @@ async def amend(
     properties: Mapping[str, str | None] | None,
     **named: Any,
 ) -> Voided:
-    """Void an event and store another one in its place; see `AsyncClient.amend`. The other arguments are those of `void`."""
+    """Void an event and store another one in its place; see `AsyncClient.amend`.
+
+    The other arguments are those of `void`.
+    """
     time_ns = None if time is None else instant_of_argument(time)
     amendment = checked(Amendment(whole_value(value), None, time_ns, dict(properties or {})), "an amendment")
     return await void(client, account, metric_code, **named, amendment=amendment)

@@ -29,12 +29,12 @@ T = TypeVar("T")
 class AsyncCorrections:
     """Named corrections of many events: `client.corrections`.
 
-    `preview` shows what would change, and `apply` corrects exactly the events that were stored at the time of the preview. An
-    event is excluded from the totals while at least one active correction covers it. A sealed total doesn't change: the
-    difference appears in `client.adjustments`.
+    `preview` shows what would change, and `apply` corrects exactly the events that were stored at the time of
+    the preview. An event is excluded from the totals while at least one active correction covers it. A sealed
+    total doesn't change: the difference appears in `client.adjustments`.
 
-    Every call is safe to retry. `apply` and `revert` are operations: they time out only when the work stops making progress, and
-    they continue on the server after a timeout.
+    Every call is safe to retry. `apply` and `revert` are operations: they time out only when the work stops
+    making progress, and they continue on the server after a timeout.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -57,7 +57,8 @@ class AsyncCorrections:
     ) -> CorrectionEffect:
         """Return the events that a correction would cover and the totals that it would change, without changing anything.
 
-        The correction voids the events, unless `value`, `factor` or `properties` is given to amend them. Pass the result to `apply`.
+        The correction voids the events, unless `value`, `factor` or `properties` is given to amend them. Pass
+        the result to `apply`.
 
         Args:
             metric_code: the metric, of any aggregation.
@@ -66,15 +67,16 @@ class AsyncCorrections:
             where: only events whose properties have these values; one value or several per key.
             id_prefix: only events whose ids start with this text.
             load: only events of the load with this name; "" selects events outside any load.
-            repeats: only events with the same account, time, value and properties as an earlier event in the period.
+            repeats: only events with the same account, time, value and properties as an earlier event in the
+                period.
             value: the new value of each event, as a stored integer.
             factor: an exact multiplier for each value, such as "1/1000". Values are never rounded.
             properties: new values for some properties; a value of None removes the property.
             timeout: in seconds, for each step.
 
         Raises:
-            InvalidRequestError: the amendment is impossible for these events, there are too many events, or raw events of
-                their periods were dropped.
+            InvalidRequestError: the amendment is impossible for these events, there are too many events, or
+                raw events of their periods were dropped.
             NotFoundError: there is no such metric or load.
         """
         choice = await self._choice(metric_code, period, account, load, timeout)
@@ -116,15 +118,17 @@ class AsyncCorrections:
     ) -> CorrectionEffect:
         """Apply a previewed correction, and return its effect.
 
-        Each account's totals change atomically, and all have changed when the call returns. Grants are restored as if the
-        covered events had never arrived. No alert is withdrawn or raised again.
+        Each account's totals change atomically, and all have changed when the call returns. Grants are
+        restored as if the covered events had never arrived. No alert is withdrawn or raised again.
 
         Args:
             preview: the result of `preview`, or its `terms`.
-            name: unique among the metric's corrections. Applying the same correction under the same name again changes nothing.
+            name: unique among the metric's corrections. Applying the same correction under the same name
+                again changes nothing.
             reason: free text, shown in the history.
             author: who is responsible for the correction.
-            with_load: the name of a staged load that replaces the voided events. It is applied in the same operation.
+            with_load: the name of a staged load that replaces the voided events. It is applied in the same
+                operation.
             timeout: how many seconds to wait while the operation makes no progress.
 
         Raises:
@@ -146,12 +150,13 @@ class AsyncCorrections:
     ) -> CorrectionEffect:
         """Permanently revert a correction and any load that it applied, and return the effect.
 
-        The events count again, unless other corrections cover them. A key that is restricted to accounts must pass the
-        correction's `account`.
+        The events count again, unless other corrections cover them. A key that is restricted to accounts must
+        pass the correction's `account`.
 
         Raises:
             NotFoundError: the metric has no such correction.
-            InvalidRequestError: raw events of the affected periods were dropped, or the correction isn't limited to `account`.
+            InvalidRequestError: raw events of the affected periods were dropped, or the correction isn't
+                limited to `account`.
         """
         number = None if account is None else await self._client._number_of(account, timeout)
         request = checked(messages.RevertRequest(metric_code, name, number), "a correction")
@@ -192,14 +197,18 @@ class AsyncCorrections:
     async def list(
         self, metric_code: str, *, account: Account | None = None, timeout: float | None = None
     ) -> Sequence[Correction]:
-        """Return a metric's corrections, oldest first. With `account`, return only those that cover the account's events."""
+        """Return a metric's corrections, oldest first.
+
+        With `account`, return only those that cover the account's events.
+        """
         number = None if account is None else await self._client._number_of(account, timeout)
         return await self._find(metric_code, number, "", timeout)
 
     async def _find(
         self, code: str, account: int | None, name: str, timeout: float | None
     ) -> Sequence[Correction]:
-        # By name and account: a key that is bound to an account can't see that another partition has the name.
+        # By name and account: a key that is bound to an account can't see that another partition has the
+        # name.
         infos: defaultdict[tuple[str, int | None], list[messages.CorrectionInfo]] = defaultdict(list)
 
         async def read(partition: int) -> None:

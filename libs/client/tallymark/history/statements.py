@@ -1,7 +1,7 @@
 """Creates, parses and verifies statements: immutable documents with the totals of a sealed period.
 
-A statement is canonical JSON text that includes its SHA-256 digest. Its holder can show what was invoiced, and anyone can
-compare it with the server's totals.
+A statement is canonical JSON text that includes its SHA-256 digest. Its holder can show what was invoiced,
+and anyone can compare it with the server's totals.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ _NOT_COMPARED: Final = frozenset({_DIGEST, "account", "decimals"})
 class Statement(msgspec.Struct, frozen=True):
     """An immutable document with the totals of a closed line or a sealed period.
 
-    Amounts in the document are integers written as text: units times 10^`decimals`, which the document also contains.
+    Amounts in the document are integers written as text: units times 10^`decimals`, which the document also
+    contains.
     """
 
     document: dict[str, Any]  # the parsed content of `text`

@@ -58,16 +58,19 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         max_overage: int | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Grant an account an amount of a feature. Return True, or False if an earlier call already made this grant.
+        """Grant an account an amount of a feature.
+
+        Return True, or False if an earlier call already made this grant.
 
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            amount: a stored integer, with the decimals of the feature's metrics and those of its unit: five dollars are
-                `scale(5, 9)`. None means unlimited.
-            id: an idempotency key that never expires: the grant is made only once. With None, each call makes a new grant.
-            every: "day", "month" or "year" makes the grant recurring. It resets relative to its start, or according to the
-                account's billing day. None makes a one-time grant.
+            amount: a stored integer, with the decimals of the feature's metrics and those of its unit: five
+                dollars are `scale(5, 9)`. None means unlimited.
+            id: an idempotency key that never expires: the grant is made only once. With None, each call makes
+                a new grant.
+            every: "day", "month" or "year" makes the grant recurring. It resets relative to its start, or
+                according to the account's billing day. None makes a one-time grant.
             starts_at: when the grant becomes active; None means now.
             expires_at: when the grant expires; None means never.
             limit: "hard" refuses a `take` when too little is left. "soft" allows it and records overage.
@@ -78,7 +81,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             AlreadyExistsError: the account has a grant with this id and different terms; use `change_grant`.
             NotFoundError: no feature has this code.
             InvalidRequestError: the terms are invalid.
-            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an
+                `id`.
         """
         event = grant_event(
             account,
@@ -107,8 +111,9 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
     ) -> None:
         """Change the terms of the grant with this `id`, effective now.
 
-        The arguments are as for `grant`, and omitted terms are unchanged. Usage that the grant already covered since its last
-        reset stays covered. `limit` and `max_overage` are set together; `max_overage` alone implies a soft limit.
+        The arguments are as for `grant`, and omitted terms are unchanged. Usage that the grant already
+        covered since its last reset stays covered. `limit` and `max_overage` are set together; `max_overage`
+        alone implies a soft limit.
 
         Raises:
             NotFoundError: there is no such feature, or the account has no grant with this id.
@@ -154,13 +159,14 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            period: "current" or "last" selects the current or the previous billing month. A month such as "2026-11", or any
-                period that `query` accepts, selects the billing month as for `bill`.
+            period: "current" or "last" selects the current or the previous billing month. A month such as
+                "2026-11", or any period that `query` accepts, selects the billing month as for `bill`.
             timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: no feature has this code.
-            InvalidRequestError: no billing month ends in the period, or several do. `feature_usage` returns all of them.
+            InvalidRequestError: no billing month ends in the period, or several do. `feature_usage` returns
+                all of them.
             UnavailableError: no response within the timeout; call again.
         """
         if period is None:
@@ -169,7 +175,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         if len(months) != 1:
             ends = ", ".join(rfc3339(month.period.end_ns) for month in months[:3])
             raise InvalidRequestError(
-                f"{len(months)} months of the account end in the period{f' ({ends})' if ends else ''}, not one: feature_usage returns all of them"
+                f"{len(months)} months of the account end in the period{f' ({ends})' if ends else ''}, not "
+                "one: feature_usage returns all of them"
             )
         return months[0]
 
@@ -193,7 +200,10 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
     async def list_feature_usage(
         self, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> AsyncIterator[FeatureUsage]:
-        """Iterate over one feature's lines on all bills of a period, without adjustments. Raises the same errors as `bills`."""
+        """Iterate over one feature's lines on all bills of a period, without adjustments.
+
+        Raises the same errors as `bills`.
+        """
         asked = QueryBills(months_of_argument(period), None, [], [feature], by_line=True)
         async with self.operations._reading([grants_metric(feature)], timeout):
             async for page in bill_pages(self, asked, timeout):
@@ -219,12 +229,14 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         cursor: str | None = None,
         timeout: float | None = None,
     ) -> Customers:
-        """Return a page of the accounts that have, or have used, a feature. Each listed account meets all filters.
+        """Return a page of the accounts that have, or have used, a feature.
+
+        Each listed account meets all filters.
 
         Args:
             feature: the feature's code.
-            order: "account", "plan", "share", "used", "amount", "left", "overage", "refusals" or "runs_out". With a "-"
-                before it, the largest comes first.
+            order: "account", "plan", "share", "used", "amount", "left", "overage", "refusals" or "runs_out".
+                With a "-" before it, the largest comes first.
             search: words that the account's name contains, ignoring case and accents.
             plan: the code of a base plan.
             min_share: the least share of its amount that the account has used, such as 0.8.
@@ -233,7 +245,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             runs_out_before: the account has run out, or is on course to run out before this instant.
             allowed: as in an `Entitlement`.
             used_since: the account has usage in a billing month that ends after this instant.
-            outgrown: whether the account runs out within 30 days, or was refused or had overage in the last 30.
+            outgrown: whether the account runs out within 30 days, or was refused or had overage in the last
+                30.
             limit: the most rows of the page, up to 10,000. With 0, the result only has `total`.
             cursor: the `cursor` of the previous page.
             timeout: in seconds, including retries.
@@ -254,8 +267,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
     async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:
         """Return an account's most recent refused takes and reservations of a feature, and their total count.
 
-        The partition's leader keeps refusals in memory, so they reach back only to the result's `since`. Raises the same errors
-        as `entitlement`.
+        The partition's leader keeps refusals in memory, so they reach back only to the result's `since`.
+        Raises the same errors as `entitlement`.
         """
         asked = RefusalList(await self._number_of(account, timeout), feature)
         return refusals_of(await self._call(asked, RefusalsResult, timeout))

@@ -98,7 +98,10 @@ class LocalTakes:
         properties: Mapping[str, str] | None,
         event_id: str | None = None,
     ) -> Taken | None:
-        """Answer a take from a share, on any thread; return None if the server has to decide. Raises as `Tracker.track`."""
+        """Answer a take from a share, on any thread; return None if the server has to decide.
+
+        Raises as `Tracker.track`.
+        """
         if type(value) is not int or value < 0:
             return None
         if not isinstance(account, _ACCOUNTS) or not isinstance(metric_code, str):
@@ -128,7 +131,10 @@ class LocalTakes:
         return isinstance(account, _ACCOUNTS) and account in self._open
 
     async def give_back(self, account: Account, deadline: float) -> bool:
-        """Store the events taken from an account's shares, and release the shares. Return False at the deadline."""
+        """Store the events taken from an account's shares, and release the shares.
+
+        Return False at the deadline.
+        """
         self._recalls[account] += 1
         try:
             return await self._wait_released(lambda: account not in self._open, deadline)
@@ -244,7 +250,10 @@ class LocalTakes:
         self._due.notify()
 
     async def _check_all(self, in_use: list[InUse]) -> None:
-        """End the shares that the server finds uncovered. Without an answer, a share lasts for its usable time."""
+        """End the shares that the server finds uncovered.
+
+        Without an answer, a share lasts for its usable time.
+        """
         next_at = self._loop.time() + _CHECK_S
         try:
             for first in range(0, len(in_use), limits.SHARES_CHECKED_MAX):

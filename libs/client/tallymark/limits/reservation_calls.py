@@ -1,6 +1,7 @@
 """The client calls that make, settle and release reservations, and the calls that the queue's errands stand for.
 
-A settlement or a release goes into the client's queue before anything is awaited, so a cancellation can't lose it.
+A settlement or a release goes into the client's queue before anything is awaited, so a cancellation can't
+lose it.
 """
 
 from __future__ import annotations
@@ -83,8 +84,9 @@ class AsyncReservationCalls(AsyncTakeCalls):
     ) -> AsyncReservation:
         """Return a context manager that reserves an amount of a feature on entry, and settles the actual usage on exit.
 
-        Report the usage inside the block with `AsyncReservation.use`. The errors below are raised on entering the block.
-        Its exit raises as `settle`. With an outbox, the exit waits only two seconds for the server, and raises nothing in an outage.
+        Report the usage inside the block with `AsyncReservation.use`. The errors below are raised on entering
+        the block. Its exit raises as `settle`. With an outbox, the exit waits only two seconds for the
+        server, and raises nothing in an outage.
 
         Args:
             account: the account's name or number.
@@ -96,7 +98,8 @@ class AsyncReservationCalls(AsyncTakeCalls):
             timeout: in seconds, for each request, including retries.
 
         Raises:
-            LimitReachedError: the account has less than `amount` left, after other reservations, or a cap refuses it.
+            LimitReachedError: the account has less than `amount` left, after other reservations, or a cap
+                refuses it.
             NotFoundError: no feature has this code.
             AlreadyExistsError: a reservation with this id has ended, or has different terms.
         """
@@ -143,9 +146,10 @@ class AsyncReservationCalls(AsyncTakeCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> Taken:
-        """Reserve an amount without a context manager. Later, call `settle` or `release` with the same id, from any process.
+        """Reserve an amount without a context manager.
 
-        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`.
+        Later, call `settle` or `release` with the same id, from any process. Returns a `Taken` whose
+        `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`.
         """
         return await self._hold(account, feature, amount, id, seconds, properties, timeout, None)
 
@@ -179,14 +183,15 @@ class AsyncReservationCalls(AsyncTakeCalls):
     ) -> None:
         """Atomically store a reservation's actual usage and end the reservation. The call is idempotent.
 
-        The usage counts even if it exceeds the reserved amount, or if the reservation expired or never existed. It goes into the
-        client's queue first, so it is also stored if the call is cancelled.
+        The usage counts even if it exceeds the reserved amount, or if the reservation expired or never
+        existed. It goes into the client's queue first, so it is also stored if the call is cancelled.
 
         Args:
             account: the account's name or number.
             feature: the feature's code.
             id: the reservation's id.
-            used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
+            used: by metric code, the stored integer value for a SUM metric, or the number of events for a
+                COUNT metric.
             properties: the properties of the usage events, such as the model that determines the rate.
             timestamp: when the usage happened, as in `Event`; None means now.
             timeout: in seconds, including retries.
@@ -194,8 +199,10 @@ class AsyncReservationCalls(AsyncTakeCalls):
         Raises:
             NotFoundError: there is no such feature or metric.
             InvalidRequestError: a value is invalid for its metric.
-            AlreadyExistsError: the reservation was already settled with different usage. This usage isn't stored.
-            UnavailableError, OutcomeUnknownError: the settlement isn't stored yet. The client keeps trying, and calling again is safe.
+            AlreadyExistsError: the reservation was already settled with different usage. This usage isn't
+                stored.
+            UnavailableError, OutcomeUnknownError: the settlement isn't stored yet. The client keeps trying,
+                and calling again is safe.
         """
         self._ready()
         await self._queue(
@@ -257,7 +264,10 @@ class AsyncReservationCalls(AsyncTakeCalls):
     def _queue(
         self, errand: Errand, timeout: float | None, *, is_block: bool = False, is_interrupted: bool = False
     ) -> Coroutine[Any, Any, None]:
-        """Queue an errand now, and return the caller's own attempt at it. The errand doesn't depend on that attempt."""
+        """Queue an errand now, and return the caller's own attempt at it.
+
+        The errand doesn't depend on that attempt.
+        """
         if self._is_node:
             return self._run_errand(errand, timeout)
         tracker = self._start_tracker()

@@ -45,9 +45,9 @@ Usage = Mapping[str | tuple[str, Properties], int]
 class AsyncReservation:
     """An amount held for the duration of a block: `async with client.reserve(…) as reservation`, or `with` for a `Client`.
 
-    Report the actual usage with `use`. When the block exits, even by an exception or a cancellation, the reported usage goes into
-    the client's queue. It is stored, and the reservation ends, also after an outage. If the process dies inside the block, the
-    reservation expires.
+    Report the actual usage with `use`. When the block exits, even by an exception or a cancellation, the
+    reported usage goes into the client's queue. It is stored, and the reservation ends, also after an outage.
+    If the process dies inside the block, the reservation expires.
 
     Attributes:
         id: the reservation's id, with which any process can settle or release it.
@@ -69,7 +69,8 @@ class AsyncReservation:
         self.left: int | None = None
         self.expires_at: dt.datetime | None = None
         self._hold = hold
-        # Queues usage at once, for an id or else a new one. Its last argument says whether the caller was interrupted.
+        # Queues usage at once, for an id or else a new one. Its last argument says whether the caller was
+        # interrupted.
         self._settle = settle
         self._lock = threading.RLock()  # a worker thread may report usage while the block exits
         self._is_settled = False
@@ -85,7 +86,8 @@ class AsyncReservation:
         Usage that is reported after the exit counts too: it goes into the client's queue at once.
 
         Args:
-            used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
+            used: by metric code, the stored integer value for a SUM metric, or the number of events for a
+                COUNT metric.
             properties: the properties of the usage events, besides those of the reservation.
 
         Raises:
@@ -106,7 +108,10 @@ class AsyncReservation:
         return self
 
     async def _enter(self, timeout: float | None = None) -> Self:
-        """Reserve, within a timeout that doesn't hold for the settlement. A blocking client ends the returned block if its caller was interrupted meanwhile."""
+        """Reserve, within a timeout that doesn't hold for the settlement.
+
+        A blocking client ends the returned block if its caller was interrupted meanwhile.
+        """
         answer = await self._hold(timeout)
         self.left, self.expires_at = answer.left, answer.resets_at
         self._blocks[self] = None
@@ -125,9 +130,10 @@ class AsyncReservation:
     def _collect_if_idle(
         self, progress: Callable[[], int | None], wait_s: float = _IDLE_S, earlier: int | None = None
     ) -> None:
-        """Run the garbage collector while the work is idle, less and less often. Only it can tell an abandoned block from one that was handed over.
+        """Run the garbage collector while the work is idle, less and less often.
 
-        `progress` returns a number that changes while the work goes on, or None if the work is certain to go on.
+        Only it can tell an abandoned block from one that was handed over. `progress` returns a number that
+        changes while the work goes on, or None if the work is certain to go on.
         """
         with self._lock:
             if self._is_settled:
@@ -205,7 +211,10 @@ def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> U
 def with_estimates(
     used: Mapping[str, int], estimated: Container[str], properties: Mapping[str, str]
 ) -> Usage:
-    """Return usage in which the events of some metrics say that they are estimates. Raises InvalidRequestError."""
+    """Return usage in which the events of some metrics say that they are estimates.
+
+    Raises InvalidRequestError.
+    """
     counted = {metric: value for metric, value in used.items() if metric not in estimated}
     others = {metric: value for metric, value in used.items() if metric in estimated}
     marked = usage_of(others, {**properties, ESTIMATED: "true"}) if others else {}

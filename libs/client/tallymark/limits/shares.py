@@ -1,10 +1,11 @@
-"""Decides which takes a client's shares answer, when to ask for a share, and when to release one (ADR 39). Pure.
+"""Decides which takes a client's shares answer, when to ask for a share, and when to release one (ADR 39).
 
-A **holding** is what the client knows of one account and metric. Callers use `find` and `spend`, and the client's loop uses the
-rest, all under one lock. Times are of the client's monotonic clock.
+Pure. A **holding** is what the client knows of one account and metric. Callers use `find` and `spend`, and
+the client's loop uses the rest, all under one lock. Times are of the client's monotonic clock.
 
-A share is first usable, then **retired**: it answers nothing more, and waits until the events taken from it are stored. Only then
-is it released, so the server always counts a served take either as usage or as reserved.
+A share is first usable, then **retired**: it answers nothing more, and waits until the events taken from it
+are stored. Only then is it released, so the server always counts a served take either as usage or as
+reserved.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class HeldShare(msgspec.Struct, eq=False, gc=False):
     remaining: int  # of `answer.granted`
     renew_ns: int  # from when a take asks for a successor
     until_ns: int  # exclusive: it answers takes before
-    # The server's time minus the client's, or a little less. So each event is timed within the share's usable time.
+    # The server's time minus the client's, or a little less. So each event is timed within the share's usable
+    # time.
     offset_ns: int
     position: int = 0  # how many events the client had queued after the last take from it
 
@@ -84,7 +86,8 @@ class Shares:
     """The shares of one client.
 
     Args:
-        takes_min: how many takes within a second make the client ask for a holding's first share. None: any two without a pause.
+        takes_min: how many takes within a second make the client ask for a holding's first share. None: any
+            two without a pause.
 
     Attributes:
         due: the holdings that need a share. `requests` empties it.

@@ -56,31 +56,36 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
     ) -> Subscription:
         """Put an account on a plan, in place of any other plan of the same group, and return the subscription.
 
-        An upgrade takes effect immediately, and keeps the month's usage. A downgrade waits for the end of the paid term: the
-        result then has the current plan, with the change in `next`. The call ends a trial or a pause, replaces changes that
-        were scheduled, and is idempotent. To change only seats or overrides, use `change_subscription`. If the account has no
-        billing day, its months start with the subscription.
+        An upgrade takes effect immediately, and keeps the month's usage. A downgrade waits for the end of the
+        paid term: the result then has the current plan, with the change in `next`. The call ends a trial or a
+        pause, replaces changes that were scheduled, and is idempotent. To change only seats or overrides, use
+        `change_subscription`. If the account has no billing day, its months start with the subscription.
 
         Args:
             account: the account's name or number.
             plan: the plan's code.
             quantity: the number of seats, or of add-ons. None keeps the account's quantity, or means 1.
-            overrides: by feature, allowances that replace the plan's for this account. None keeps them if the plan stays.
-            when: "now", "term_end", "month_end", or an instant in the past or the future. None lets only a downgrade wait.
-            first_month: the allowance for the month of the change. "whole" is the new plan's full amount, "prorated" adds the
-                difference in proportion to the time left, and "new" starts a new term with a full allowance.
+            overrides: by feature, allowances that replace the plan's for this account. None keeps them if the
+                plan stays.
+            when: "now", "term_end", "month_end", or an instant in the past or the future. None lets only a
+                downgrade wait.
+            first_month: the allowance for the month of the change. "whole" is the new plan's full amount,
+                "prorated" adds the difference in proportion to the time left, and "new" starts a new term
+                with a full allowance.
             trial_days: makes the subscription a trial of this length.
             trial_ends_at: makes the subscription a trial until this instant.
             after_trial: "end" returns the account to its former plan. "continue" keeps it on this plan.
             ends_at: when the subscription ends; None means never.
             version: the plan's version. None keeps a subscriber's version, and gives others the current one.
-            billing_day: the billing day that a first subscription or `first_month="new"` sets; None means the day on which it starts.
-            time_zone: the IANA time zone of the billing months of an account that has no billing day; None means UTC.
-                With an anchor, "UTC" makes the terms count in UTC whatever the account's zone.
+            billing_day: the billing day that a first subscription or `first_month="new"` sets; None means the
+                day on which it starts.
+            time_zone: the IANA time zone of the billing months of an account that has no billing day; None
+                means UTC. With an anchor, "UTC" makes the terms count in UTC whatever the account's zone.
             source: a label for the system that manages the subscription. None keeps it if the plan stays.
-            anchor: an instant at which a term begins, such as that of the payment. None keeps the subscription's anchor, or lets
-                its terms follow the account's billing months.
-            term: what one payment covers, "month" or "year". None keeps an earlier "year", and is otherwise the plan's.
+            anchor: an instant at which a term begins, such as that of the payment. None keeps the
+                subscription's anchor, or lets its terms follow the account's billing months.
+            term: what one payment covers, "month" or "year". None keeps an earlier "year", and is otherwise
+                the plan's.
             timeout: in seconds, including retries.
 
         Raises:
@@ -124,10 +129,11 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         first_month: Literal["whole", "prorated"] = "whole",
         timeout: float | None = None,
     ) -> Subscription | None:
-        """Change the seats or the overrides of a subscription, and return it. Its trial and all else that is scheduled stay.
+        """Change the seats or the overrides of a subscription, and return it.
 
-        A downgrade, such as fewer seats, waits for the end of the paid term. The call replaces a change of the same kind that
-        waits, and is idempotent. A change with an instant may arrive before the subscription does: the result is then None.
+        Its trial and all else that is scheduled stay. A downgrade, such as fewer seats, waits for the end of
+        the paid term. The call replaces a change of the same kind that waits, and is idempotent. A change
+        with an instant may arrive before the subscription does: the result is then None.
 
         Args:
             account: the account's name or number.
@@ -156,9 +162,10 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         when: When | None = None,
         timeout: float | None = None,
     ) -> list[Subscription]:
-        """End an account's subscription to a plan, or all its subscriptions. Return the account's subscriptions.
+        """End an account's subscription to a plan, or all its subscriptions.
 
-        The default plan holds afterwards, and the account's other grants stay. The call is idempotent.
+        Return the account's subscriptions. The default plan holds afterwards, and the account's other grants
+        stay. The call is idempotent.
 
         Args:
             account: the account's name or number.
@@ -182,9 +189,10 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         when: When | None = None,
         timeout: float | None = None,
     ) -> list[Subscription]:
-        """Pause the subscription to a plan, or all subscriptions, by default now. Return the account's subscriptions, paused ones last.
+        """Pause the subscription to a plan, or all subscriptions, by default now.
 
-        The default plan holds meanwhile. The subscription keeps its version, quantity, overrides, anchor and rollover.
+        Return the account's subscriptions, paused ones last. The default plan holds meanwhile. The
+        subscription keeps its version, quantity, overrides, anchor and rollover.
 
         Raises:
             NotFoundError: there is no such plan, or no account has this name.
@@ -215,8 +223,8 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
     ) -> list[Subscription]:
         """Withdraw what is scheduled for one plan or for all. Otherwise the same as `cancel`.
 
-        `kind` is "plan", "quantity", "overrides", "cancellation", "pause", or "end" for the `ends_at` of a contract. None means
-        all but "end". Trials still end, and scheduled migrations still happen.
+        `kind` is "plan", "quantity", "overrides", "cancellation", "pause", or "end" for the `ends_at` of a
+        contract. None means all but "end". Trials still end, and scheduled migrations still happen.
         """
         message = messages.SubscriptionWithdraw if kind is None else messages.SubscriptionWithdrawKind
         call = message(0, _plan_of(plan), kind=kind)

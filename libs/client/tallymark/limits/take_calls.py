@@ -78,9 +78,9 @@ class AsyncTakeCalls(AsyncTrackCalls):
     ) -> Taken:
         """Store an event only if the account has enough left of the feature that the metric draws on.
 
-        Returns a `Taken`, which is truthy if the event is stored. A refusal is a result, not an exception. The check is atomic,
-        so concurrent takes never exceed the limit. A soft limit also allows overage, which the result reports as `over`.
-        The event also needs room in each of the account's caps.
+        Returns a `Taken`, which is truthy if the event is stored. A refusal is a result, not an exception.
+        The check is atomic, so concurrent takes never exceed the limit. A soft limit also allows overage,
+        which the result reports as `over`. The event also needs room in each of the account's caps.
 
         Args:
             account: the account's name or number.
@@ -90,16 +90,20 @@ class AsyncTakeCalls(AsyncTrackCalls):
             timestamp: as in `Event`. If a queue may redeliver the job, pass the job's own time.
             properties: the event's properties.
             timeout: in seconds, including retries.
-            otherwise: the result to return if the server doesn't respond in time; None raises an error instead. True fails
-                open: the event goes into the client's queue, and counts regardless of what is left. False fails closed: if
-                the server did store the event, the client withdraws it as soon as the server responds.
-            local: answer from a share of what the account has left, without a round trip, and `track` the event. The client
-                reserves and renews shares in the background. The server still decides near the limit, under caps, for an
-                account with few takes, and with an `id` or a `timestamp`. A local answer's `left` is an estimate.
+            otherwise: the result to return if the server doesn't respond in time; None raises an error
+                instead. True fails open: the event goes into the client's queue, and counts regardless of
+                what is left. False fails closed: if the server did store the event, the client withdraws it
+                as soon as the server responds.
+            local: answer from a share of what the account has left, without a round trip, and `track` the
+                event. The client reserves and renews shares in the background. The server still decides near
+                the limit, under caps, for an account with few takes, and with an `id` or a `timestamp`. A
+                local answer's `left` is an estimate.
 
         Raises:
-            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
-            OutboxFullError: with `otherwise=True`, the server doesn't respond and the queue is full. The event doesn't count.
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an
+                `id`.
+            OutboxFullError: with `otherwise=True`, the server doesn't respond and the queue is full. The
+                event doesn't count.
             NotFoundError: no metric has this code.
             InvalidRequestError: the event was rejected for a reason other than the limit.
         """
@@ -136,7 +140,10 @@ class AsyncTakeCalls(AsyncTrackCalls):
     async def _take_beside_shares(
         self, request: TakeRequest, otherwise: bool | None, timeout: float | None
     ) -> Taken:
-        """Have the server decide a local take. If this client's own shares or queued refunds may be in the way, ask again after they are back."""
+        """Have the server decide a local take.
+
+        If this client's own shares or queued refunds may be in the way, ask again after they are back.
+        """
         takes, deadline, account = self._start_local_takes(), self._deadline(timeout), request.account
         had_shares, tracker = takes.has_shares(account), takes.tracker
         had_refunds = tracker.finished < tracker.last_refund
@@ -201,7 +208,10 @@ class AsyncTakeCalls(AsyncTrackCalls):
     def _allow_unchecked(
         self, event: Event, call: IngestError, sent: list[Flight], *, has_own_id: bool
     ) -> None:
-        """Queue the event of an unanswered take. An event with the caller's id stays as it is, because the caller may send it again."""
+        """Queue the event of an unanswered take.
+
+        An event with the caller's id stays as it is, because the caller may send it again.
+        """
         if has_own_id:
             event = replace(event, properties={**event.properties, UNCHECKED: "true"})
         try:

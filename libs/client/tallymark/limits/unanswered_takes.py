@@ -1,19 +1,19 @@
 """Reconciles `take` calls that got no response with the result that the SDK reported to the caller.
 
-**Reported as allowed**: the event goes into the client's queue, and is stored regardless of what is left. With an id of the
-caller, the client first resends the call's original chunk to learn whether the event is already stored, which works even if the
-event was voided in the meantime.
+**Reported as allowed**: the event goes into the client's queue, and is stored regardless of what is left.
+With an id of the caller, the client first resends the call's original chunk to learn whether the event is
+already stored, which works even if the event was voided in the meantime.
 
-**Reported as refused**: the event must not count. No leader stores the chunk after `LATE_S`, because the chunk carries its own
-expiry. From then on, the client asks the leader to withdraw whatever the chunk stored, until it gets a response. Meanwhile the
-client keeps the chunk's sequence inside the producer window, so that the partition can still identify the chunk. An outbox
-also gets the chunk, for the case that the process dies.
+**Reported as refused**: the event must not count. No leader stores the chunk after `LATE_S`, because the
+chunk carries its own expiry. From then on, the client asks the leader to withdraw whatever the chunk stored,
+until it gets a response. Meanwhile the client keeps the chunk's sequence inside the producer window, so that
+the partition can still identify the chunk. An outbox also gets the chunk, for the case that the process dies.
 
-Another process may have made an allowed take with the same id, and then the event counts for that caller. The client retries
-the withdrawal a few more times, because the other caller may end up refused as well.
+Another process may have made an allowed take with the same id, and then the event counts for that caller. The
+client retries the withdrawal a few more times, because the other caller may end up refused as well.
 
-**Raised an error, and the caller retries** with the same id: if the retry is refused, the first call must not count either,
-even if it arrives late.
+**Raised an error, and the caller retries** with the same id: if the retry is refused, the first call must not
+count either, even if it arrives late.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ async def is_stored(call: IngestError) -> bool:
 
 
 class UnansweredTakes:
-    """Withdraws the events of refused takes as soon as the service responds again, and logs allowed takes. Each client has one."""
+    """Withdraws the events of refused takes as soon as the service responds again, and logs allowed takes.
+
+    Each client has one.
+    """
 
     def __init__(self, client: AsyncIngestCalls) -> None:
         self._client = client
@@ -115,7 +118,9 @@ class UnansweredTakes:
             self._logging = asyncio.get_running_loop().call_later(_PAUSE_S, self._log_allowed)
 
     def refuse(self, name: Any, chunks: Sequence[HeldChunk] = ()) -> list[HeldChunk]:
-        """Have the events of a call not count, as its caller was told no. Return the chunks that are withdrawn.
+        """Have the events of a call not count, as its caller was told no.
+
+        Return the chunks that are withdrawn.
 
         Args:
             name: of the call. Chunks that were doubted by this name are refused as well.

@@ -92,7 +92,10 @@ class ModelCall:
         return block
 
     def end(self, *, can_wait: bool) -> Coroutine[Any, Any, None] | None:
-        """Queue the settlement, on any thread, and return a brief wait for it. That raises nothing: a provider's client would repeat the call."""
+        """Queue the settlement, on any thread, and return a brief wait for it.
+
+        That raises nothing: a provider's client would repeat the call.
+        """
         return self._block._end(asyncio.CancelledError if can_wait else GeneratorExit)
 
 

@@ -1,7 +1,7 @@
-"""Reads the provider's count from a response, or from the events of a stream, and estimates what is missing. Pure.
+"""Reads the provider's count from a response, or from the events of a stream, and estimates what is missing.
 
-OpenAI's input includes the tokens that it read from its cache or wrote to it, and Anthropic's excludes them. Here each token is of one
-kind. `clients/js/src/model_counts.js` has the same rules.
+Pure. OpenAI's input includes the tokens that it read from its cache or wrote to it, and Anthropic's excludes
+them. Here each token is of one kind. `clients/js/src/model_counts.js` has the same rules.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ class Tally:
     def read_stream(self, data: bytes) -> bytes:
         """Read the next bytes of a stream, or b"" at its end, and return the events for the caller.
 
-        They lack a count that the caller hasn't asked for. The last piece of an answer waits for the count, because many callers stop there.
+        They lack a count that the caller hasn't asked for. The last piece of an answer waits for the count,
+        because many callers stop there.
         """
         unread, passed, start = self._unread, self._withheld, 0
         searched = max(len(unread) - 3, 0)

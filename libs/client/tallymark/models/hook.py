@@ -1,6 +1,7 @@
 """Puts a model call's reservation around `send` of the httpx client through which OpenAI's and Anthropic's clients make each attempt.
 
-The SDK imports none of these libraries: the classes that it has to extend are those of the objects that it gets.
+The SDK imports none of these libraries: the classes that it has to extend are those of the objects that it
+gets.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ def _extended(own: type, *foreign: type) -> Any:
 class _Refusal:
     """A response whose first use raises an error of Tallymark, which is also one of the providers' own.
 
-    Their clients take an error from `send` for a lost connection, and retry. Newer ones do so while they read the response too,
-    unless the error is their own.
+    Their clients take an error from `send` for a lost connection, and retry. Newer ones do so while they read
+    the response too, unless the error is their own.
     """
 
     def __init__(self, error: TallymarkError) -> None:
@@ -128,7 +129,10 @@ def _asking_for_count(request: Any, call: ModelCall) -> Any:
 
 
 def _note_failure(call: ModelCall, error: BaseException) -> None:
-    """Note why no response has come. The provider goes on working if the caller has given up, and not if the connection has failed."""
+    """Note why no response has come.
+
+    The provider goes on working if the caller has given up, and not if the connection has failed.
+    """
     call.tally.is_billed = not isinstance(error, Exception) or type(error).__name__ == "ReadTimeout"
 
 

@@ -1,7 +1,7 @@
 """The context that says which account pays for model calls.
 
-Tasks and `asyncio.to_thread` copy context variables, and Python's threads and pools don't. So the first `billed_to` extends
-`ThreadPoolExecutor.submit` and `Thread.start` to pass this one variable on.
+Tasks and `asyncio.to_thread` copy context variables, and Python's threads and pools don't. So the first
+`billed_to` extends `ThreadPoolExecutor.submit` and `Thread.start` to pass this one variable on.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ _current: Final[ContextVar[tuple[Payer, bool] | None]] = ContextVar("tallymark.p
 def billed_to(account: Account, /, **properties: str) -> AbstractContextManager[None]:
     """Return a context manager that names the account that pays for the model calls in its block.
 
-    The account holds in the tasks that the block creates, and in the work that it submits to a `ThreadPoolExecutor`. In a `Thread`
-    that the block starts, it holds until the block ends, because such a thread may go on to work for other accounts. An inner block
-    replaces the account and all properties.
+    The account holds in the tasks that the block creates, and in the work that it submits to a
+    `ThreadPoolExecutor`. In a `Thread` that the block starts, it holds until the block ends, because such a
+    thread may go on to work for other accounts. An inner block replaces the account and all properties.
 
     Args:
         account: the account's name or number.
@@ -61,7 +61,10 @@ def billed_to(account: Account, /, **properties: str) -> AbstractContextManager[
 
 
 class _Block:
-    """The result of `billed_to`. It is no decorator, which would end before a coroutine or a generator begins."""
+    """The result of `billed_to`.
+
+    It is no decorator, which would end before a coroutine or a generator begins.
+    """
 
     def __init__(self, account: Account, properties: dict[str, str]) -> None:
         self._payer = Payer(account, properties)

@@ -1,7 +1,8 @@
 """Reads a request to OpenAI's or Anthropic's API: which model it calls, and the most that it can use. Pure.
 
-No tokenizer makes more tokens of a text than it has bytes, and the JSON around a message has more bytes than the tokens that frame it.
-So the size of the body bounds the input, except for what the body only refers to. `clients/js/src/model_requests.js` has the same rules.
+No tokenizer makes more tokens of a text than it has bytes, and the JSON around a message has more bytes than
+the tokens that frame it. So the size of the body bounds the input, except for what the body only refers to.
+`clients/js/src/model_requests.js` has the same rules.
 """
 
 from __future__ import annotations
@@ -165,7 +166,10 @@ def objects(value: Any) -> list[dict[str, Any]]:
 
 
 def _parts(value: Any) -> Iterator[dict[str, Any]]:
-    """Yield the messages and the parts of their content. The arguments of a tool call are the application's own JSON, and no parts."""
+    """Yield the messages and the parts of their content.
+
+    The arguments of a tool call are the application's own JSON, and no parts.
+    """
     for part in objects(value):
         yield part
         if not _is_unmeasured(part):

@@ -1,8 +1,8 @@
 """Alert subscriptions of the asynchronous client, and validation of their arguments.
 
-A subscription delivers every matching alert from its start position, in order within each partition, **at least once**.
-`offsets()` moves past an alert only when the consumer requests the next alert, so a consumer that dies while handling an alert
-receives it again. The `reader` and `feed` modules implement the read-ahead.
+A subscription delivers every matching alert from its start position, in order within each partition, **at
+least once**. `offsets()` moves past an alert only when the consumer requests the next alert, so a consumer
+that dies while handling an alert receives it again. The `reader` and `feed` modules implement the read-ahead.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ class AsyncAlerts:
         since: Positions | None = None,
         buffer: int = BUFFER,
     ) -> AlertSubscription:
-        """Return a subscription to alerts. Enter it using `with`, and iterate over it using `for alert in sub:`.
+        """Return a subscription to alerts.
 
-        With an `AsyncClient`, use `async with` and `async for`. Each alert is delivered at least once, in order within its
-        partition.
+        Enter it using `with`, and iterate over it using `for alert in sub:`. With an `AsyncClient`, use
+        `async with` and `async for`. Each alert is delivered at least once, in order within its partition.
 
         Args:
             account_ids: only alerts of these accounts, by name or number; None or empty selects all.
             metric_codes: only alerts of these metrics; None or empty selects all.
-            since: where to start. None delivers only new alerts, `{}` starts at the first alert, and the `offsets()` of an
-                earlier subscription resumes from there.
+            since: where to start. None delivers only new alerts, `{}` starts at the first alert, and the
+                `offsets()` of an earlier subscription resumes from there.
             buffer: how many alerts to read ahead, 1 to 100,000.
 
         Raises:
@@ -69,9 +69,9 @@ class AsyncAlerts:
 class AlertSubscription:
     """A stream of alerts, returned by `client.alerts.subscribe`. Only one task may iterate over it.
 
-    The subscription starts when it is entered (`async with`), or else when the first alert is requested. With `since=None`, it
-    delivers every alert raised after that moment. It reconnects indefinitely after losing a connection or an alerts instance;
-    meanwhile `error` has the cause. A redelivered alert has the same `id`.
+    The subscription starts when it is entered (`async with`), or else when the first alert is requested. With
+    `since=None`, it delivers every alert raised after that moment. It reconnects indefinitely after losing a
+    connection or an alerts instance; meanwhile `error` has the cause. A redelivered alert has the same `id`.
     """
 
     def __init__(self, client: AsyncCalls, feed: Feed, accounts: list[Account], metrics: list[str]) -> None:
@@ -106,13 +106,16 @@ class AlertSubscription:
         return alert
 
     async def next(self, *, timeout: float | None = None) -> Alert | None:
-        """Return the next alert, or None if none arrives within `timeout` seconds. A timeout of None waits indefinitely.
+        """Return the next alert, or None if none arrives within `timeout` seconds.
 
-        As in iteration, requesting the next alert acknowledges the previous alert.
+        A timeout of None waits indefinitely. As in iteration, requesting the next alert acknowledges the
+        previous alert.
 
         Raises:
-            UnavailableError: the subscription or its client is closed, or no alerts instance returned the start position.
-            InvalidRequestError, NotFoundError, ServerError: the service refused the subscription; retrying won't help.
+            UnavailableError: the subscription or its client is closed, or no alerts instance returned the
+                start position.
+            InvalidRequestError, NotFoundError, ServerError: the service refused the subscription; retrying
+                won't help.
         """
         check_timeout(timeout)
         try:
@@ -190,9 +193,9 @@ class AlertSubscription:
             self._waiter.set_result(None)
 
     def offsets(self) -> dict[str, int]:
-        """Return the cursor to pass as `since` to resume later: the next position in each partition. It is JSON-serialisable.
+        """Return the cursor to pass as `since` to resume later: the next position in each partition.
 
-        The cursor moves past an alert only when the next alert is requested.
+        It is JSON-serialisable. The cursor moves past an alert only when the next alert is requested.
 
         Raises:
             InvalidRequestError: the subscription has not started, so it has no position yet.
@@ -200,7 +203,10 @@ class AlertSubscription:
         return offsets_of(self._feed)
 
     def dropped(self) -> int:
-        """Return how many times an alert didn't fit in the buffer. Such alerts are fetched again later, not lost."""
+        """Return how many times an alert didn't fit in the buffer.
+
+        Such alerts are fetched again later, not lost.
+        """
         return self._feed.dropped
 
     @property
@@ -209,7 +215,10 @@ class AlertSubscription:
         return self._reader.end or self._reader.error
 
     async def close(self) -> None:
-        """Close the subscription and end any iteration over it. Resuming from `offsets()` delivers the unread alerts."""
+        """Close the subscription and end any iteration over it.
+
+        Resuming from `offsets()` delivers the unread alerts.
+        """
         if self._reader.is_inherited:
             return  # the subscription belongs to the parent process
         self._closed = True
@@ -224,7 +233,10 @@ class AlertSubscription:
 
 
 def accounts_of(given: Iterable[Account] | Account | None) -> list[Account]:
-    """Check a filter by accounts. Return numbers, then names, sorted and without repeats; empty for all accounts."""
+    """Check a filter by accounts.
+
+    Return numbers, then names, sorted and without repeats; empty for all accounts.
+    """
     if given is None:
         return []
     try:
@@ -235,7 +247,8 @@ def accounts_of(given: Iterable[Account] | Account | None) -> list[Account]:
     accounts = sorted(read, key=lambda account: (isinstance(account, str), account))
     if len(accounts) > limits.SUBSCRIPTION_ACCOUNTS_MAX:
         raise InvalidRequestError(
-            f"account_ids names {len(accounts)} accounts: at most {limits.SUBSCRIPTION_ACCOUNTS_MAX}, or none for all"
+            f"account_ids names {len(accounts)} accounts: at most {limits.SUBSCRIPTION_ACCOUNTS_MAX}, or "
+            "none for all"
         )
     return accounts
 
@@ -256,7 +269,8 @@ def metrics_of(given: Iterable[str] | str | None) -> list[str]:
     metrics = sorted(set(listed))
     if len(metrics) > limits.SUBSCRIPTION_METRICS_MAX:
         raise InvalidRequestError(
-            f"metric_codes names {len(metrics)} metrics: at most {limits.SUBSCRIPTION_METRICS_MAX}, or none for all"
+            f"metric_codes names {len(metrics)} metrics: at most {limits.SUBSCRIPTION_METRICS_MAX}, or none "
+            "for all"
         )
     return metrics
 
@@ -278,7 +292,8 @@ def positions_of(since: Positions | None) -> dict[int, int] | None:
             raise InvalidRequestError(f"since: partition {partition} is given twice")
         if type(position) is not int or not 0 <= position <= POSITION_MAX:
             raise InvalidRequestError(
-                f"since: the position in partition {partition} must be a whole number from 0, not {_shown(position)}"
+                f"since: the position in partition {partition} must be a whole number from 0, not "
+                f"{_shown(position)}"
             )
         positions[partition] = position
     return positions

@@ -70,7 +70,10 @@ async def line_page(
 
 
 def billed_range(page: BillsPage) -> Period:
-    """Return the time that the lines of a `line_page` cover. Raises InvalidRequestError where there is no line."""
+    """Return the time that the lines of a `line_page` cover.
+
+    Raises InvalidRequestError where there is no line.
+    """
     lines = [line for bill in page.bills for line in bill.usage]
     if not lines:
         raise InvalidRequestError("no month of the account ends in this period")

@@ -1,14 +1,16 @@
 """A subscription's read-ahead buffer and cursors, as a pure object without an event loop.
 
-Each partition has two cursors. The **reading** cursor is the position from which the next request continues. The **covered**
-cursor is what `offsets()` returns: the consumer has finished with every alert below it, because it requested the next alert.
-A bounded buffer lies between the two cursors. It holds alerts in arrival order and, after each response's alerts, a marker with
-the positions that the response reached. The markers move the covered cursor past alerts that don't match the filter.
+Each partition has two cursors. The **reading** cursor is the position from which the next request continues.
+The **covered** cursor is what `offsets()` returns: the consumer has finished with every alert below it,
+because it requested the next alert. A bounded buffer lies between the two cursors. It holds alerts in arrival
+order and, after each response's alerts, a marker with the positions that the response reached. The markers
+move the covered cursor past alerts that don't match the filter.
 
-The reader keeps one request in flight even while the buffer is full, because the consumer may free space before the response
-arrives. An alert that doesn't fit is dropped, with all later alerts of its partition in that response, and the reading cursor
-stays before it. The feed is then **behind**: the reader requests nothing until half the buffer is free, and then requests only
-as many alerts as fit. The feed has caught up once a response holds fewer alerts than requested.
+The reader keeps one request in flight even while the buffer is full, because the consumer may free space
+before the response arrives. An alert that doesn't fit is dropped, with all later alerts of its partition in
+that response, and the reading cursor stays before it. The feed is then **behind**: the reader requests
+nothing until half the buffer is free, and then requests only as many alerts as fit. The feed has caught up
+once a response holds fewer alerts than requested.
 """
 
 from __future__ import annotations

@@ -13,7 +13,10 @@ T = TypeVar("T")
 
 
 async def in_kept_time(read: Callable[[Period], Awaitable[T]]) -> T:
-    """Return a read of all time; where retention refuses that, of the time that it has kept. Raises as the read does."""
+    """Return a read of all time; where retention refuses that, of the time that it has kept.
+
+    Raises as the read does.
+    """
     try:
         return await read(ALL_TIME)
     except InvalidRequestError as error:
@@ -23,7 +26,10 @@ async def in_kept_time(read: Callable[[Period], Awaitable[T]]) -> T:
 
 
 async def unless_deleted(read: Awaitable[T]) -> T | None:
-    """Return the answer of a read; None where it needs something that retention has deleted. Raises as the read does."""
+    """Return the answer of a read; None where it needs something that retention has deleted.
+
+    Raises as the read does.
+    """
     try:
         return await read
     except InvalidRequestError as error:

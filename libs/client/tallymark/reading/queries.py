@@ -129,19 +129,24 @@ class AsyncQueryCalls(AsyncIngestCalls):
     ) -> Usage:
         """Return an account's exact `Usage` of a metric, over the events whose event time is in the period.
 
-        The result includes every event that a receipt confirmed before the call, unless `consistency` is "stale".
+        The result includes every event that a receipt confirmed before the call, unless `consistency` is
+        "stale".
 
         Args:
-            account_id: the account's name or number, or None for all accounts. With None, `total` is the sum of the accounts'
-                totals, even for MAX, MIN, LATEST and COUNT_UNIQUE; an AVERAGE is taken over all events. `value.accounts` is
-                then the number of accounts with usage, and the other statistics cover all events, with no latest event.
+            account_id: the account's name or number, or None for all accounts. With None, `total` is the sum
+                of the accounts' totals, even for MAX, MIN, LATEST and COUNT_UNIQUE; an AVERAGE is taken over
+                all events. `value.accounts` is then the number of accounts with usage, and the other
+                statistics cover all events, with no latest event.
             metric_code: the metric's code.
-            period: a named period such as `current_month()` or `current_billing_period(15)`, a `Period`, or (start, end).
+            period: a named period such as `current_month()` or `current_billing_period(15)`, a `Period`, or
+                (start, end).
             filters: for each dimension, the value or values to count. An event must match every dimension.
-            alone: ignore joins (`accounts.join`), and count exactly the events that were sent to this account.
-            consistency: "leader" reads from the partition's leader while its lease is valid. "quorum" also has a majority
-                confirm the leadership first. "stale" reads from any replica, even if there is no leader. A stale result may
-                miss confirmed events or be older than the previous result; `lag` and `silence_ms` say how far it is behind.
+            alone: ignore joins (`accounts.join`), and count exactly the events that were sent to this
+                account.
+            consistency: "leader" reads from the partition's leader while its lease is valid. "quorum" also
+                has a majority confirm the leadership first. "stale" reads from any replica, even if there is
+                no leader. A stale result may miss confirmed events or be older than the previous result;
+                `lag` and `silence_ms` say how far it is behind.
             timeout: in seconds, including retries.
 
         Raises:
@@ -162,10 +167,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Usage:
-        """Return an account's running `Usage` in the metric's current billing period. This is the cheapest query.
+        """Return an account's running `Usage` in the metric's current billing period.
 
-        If the account has a billing day and the metric's period is a month or 30 days, the period is the account's billing
-        month. Arguments and errors are as for `query`.
+        This is the cheapest query. If the account has a billing day and the metric's period is a month or 30
+        days, the period is the account's billing month. Arguments and errors are as for `query`.
         """
         if isinstance(account_id, str):
             account_id = await self._number_of(account_id, timeout)
@@ -187,11 +192,12 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[BreakdownRow]:
-        """Return usage grouped by the dimensions in `group_by`, one row per group. Counts and sums add up to the total.
+        """Return usage grouped by the dimensions in `group_by`, one row per group.
 
-        In a row's `group`, None stands for events without the property, and `OTHER` for undeclared values. With `unit` and
-        optionally `time_zone`, as in `series`, there is one row per group and time bucket that has events; the row's `period`
-        is the bucket. The other arguments and the errors are as for `query`.
+        Counts and sums add up to the total. In a row's `group`, None stands for events without the property,
+        and `OTHER` for undeclared values. With `unit` and optionally `time_zone`, as in `series`, there is
+        one row per group and time bucket that has events; the row's `period` is the bucket. The other
+        arguments and the errors are as for `query`.
         """
         keys = [group_by] if isinstance(group_by, str) else list(group_by)
         message = await self._totals_message(
@@ -224,8 +230,9 @@ class AsyncQueryCalls(AsyncIngestCalls):
     ) -> Rows[tuple[Period, Totals]]:
         """Return usage as a time series: a (period, totals) pair for each "minute", "hour", "day" or "month" (`unit`).
 
-        Buckets follow `time_zone`, by default the metric's time zone, whose days are faster to query. The first and last buckets
-        are clipped to the period, and empty buckets are included. The other arguments and the errors are as for `query`.
+        Buckets follow `time_zone`, by default the metric's time zone, whose days are faster to query. The
+        first and last buckets are clipped to the period, and empty buckets are included. The other arguments
+        and the errors are as for `query`.
         """
         message = await self._totals_message(
             account_id,
@@ -274,13 +281,14 @@ class AsyncQueryCalls(AsyncIngestCalls):
     ) -> AsyncIterator[AccountTotal]:
         """Iterate over the totals of every account with events in a period, for invoices and exports.
 
-        With `group_by`, there is one `AccountTotal` per account and group, with `group` as in `breakdown`. The order of accounts
-        is unspecified. Each total is as of the moment its page is read, but all totals reflect the same loads and joins.
-        `timeout` applies per page. The other arguments and errors are as for `query`.
+        With `group_by`, there is one `AccountTotal` per account and group, with `group` as in `breakdown`.
+        The order of accounts is unspecified. Each total is as of the moment its page is read, but all totals
+        reflect the same loads and joins. `timeout` applies per page. The other arguments and errors are as
+        for `query`.
 
         Raises:
-            UnavailableError: with the code `CHANGED`, if a load was applied or reverted, or accounts were joined or separated,
-                during the iteration. Start again.
+            UnavailableError: with the code `CHANGED`, if a load was applied or reverted, or accounts were
+                joined or separated, during the iteration. Start again.
         """
         counting, joins = 0, None
         async for page in self._pages_of_totals(
@@ -399,8 +407,8 @@ class AsyncQueryCalls(AsyncIngestCalls):
     ) -> list[LatestEvent]:
         """Return the events that most recently reached the log, newest first, including duplicates and rejected events.
 
-        Use this to check that events arrive. It searches only the last 262,144 events of each partition. Events that an SDK
-        rejected before sending are not listed.
+        Use this to check that events arrive. It searches only the last 262,144 events of each partition.
+        Events that an SDK rejected before sending are not listed.
 
         Args:
             account_id: only events sent to this account.
@@ -469,8 +477,8 @@ class AsyncQueryCalls(AsyncIngestCalls):
     ) -> Refused:
         """Count an account's duplicate and rejected events with event times in `[start, end)`.
 
-        The counts come from the log, so they reach back only to `Refused.since`, and omit events that the SDK or a gateway
-        rejected. The call scans the log, which can be slow. Raises the same errors as `query`.
+        The counts come from the log, so they reach back only to `Refused.since`, and omit events that the SDK
+        or a gateway rejected. The call scans the log, which can be slow. Raises the same errors as `query`.
         """
         message = QueryEvents(
             await self._number_of(account_id, timeout),
@@ -499,10 +507,12 @@ class AsyncQueryCalls(AsyncIngestCalls):
 
         Args:
             account_id: only alerts of this account.
-            since: the start position in each partition: an earlier page's `next`, or a subscription's `offsets()`. A missing
-                partition starts at its first alert. Positions stay valid across restarts and failovers.
+            since: the start position in each partition: an earlier page's `next`, or a subscription's
+                `offsets()`. A missing partition starts at its first alert. Positions stay valid across
+                restarts and failovers.
             metric_code: only alerts of this metric.
-            start: only alerts whose triggering event was stored at or after this time. The types are as for `list_events`.
+            start: only alerts whose triggering event was stored at or after this time. The types are as for
+                `list_events`.
             end: only alerts raised before this time.
             limit: the maximum number of alerts, 1 to 10,000.
             consistency: as for `query`.
@@ -523,7 +533,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         return alerts_of(await self._query(message, AlertsPage, timeout))
 
     async def latest_alerts(self, *, limit: int = 100, timeout: float | None = None) -> list[Alert]:
-        """Return up to `limit` of the most recent alerts of all accounts, newest first. Raises the same errors as `query`."""
+        """Return up to `limit` of the most recent alerts of all accounts, newest first.
+
+        Raises the same errors as `query`.
+        """
         page = alerts_of(await self._query(QueryAlerts(limit=limit, newest=True), AlertsPage, timeout))
         if page.more:
             raise InvalidRequestError(
@@ -535,7 +548,8 @@ class AsyncQueryCalls(AsyncIngestCalls):
 def loads_changed(metric_code: str) -> UnavailableError:
     """Return the error for a list of accounts of which some would have a load, and others not."""
     return UnavailableError(
-        f"a load of {metric_code!r} was applied or reverted, or the cluster has moved, while its accounts were listed: begin again",
+        f"a load of {metric_code!r} was applied or reverted, or the cluster has moved, while its accounts "
+        "were listed: begin again",
         code=ErrorCode.CHANGED,
     )
 

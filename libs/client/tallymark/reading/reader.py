@@ -1,8 +1,9 @@
 """The read-ahead task of one subscription: it long-polls an alerts instance and fills the feed.
 
-The task runs on the client's event loop. The consumer may run on that loop or on another thread, so both access the feed only
-under `guard`. Any instance can serve any request, because the request carries the cursor. After a retriable error, the reader
-tries the next instance, with backoff, indefinitely. Any other error stops the reader.
+The task runs on the client's event loop. The consumer may run on that loop or on another thread, so both
+access the feed only under `guard`. Any instance can serve any request, because the request carries the
+cursor. After a retriable error, the reader tries the next instance, with backoff, indefinitely. Any other
+error stops the reader.
 """
 
 from __future__ import annotations
@@ -99,7 +100,8 @@ class Reader:
             for partition in self._feed.reading:
                 if partition >= topology.partition_count:
                     raise InvalidRequestError(
-                        f"since: there is no partition {partition} among the cluster's {topology.partition_count}"
+                        f"since: there is no partition {partition} among the cluster's "
+                        f"{topology.partition_count}"
                     )
         if self.loop is None and self.end is None:
             # A client that was closed during the request has stopped its other readers, but not this one.
@@ -110,7 +112,10 @@ class Reader:
             self._task.add_done_callback(self._ended)
 
     async def _number_of(self, account: Account) -> int:
-        """Return an account's number. A new name is registered if the client's key allows that, so that nobody else gets the number."""
+        """Return an account's number.
+
+        A new name is registered if the client's key allows that, so that nobody else gets the number.
+        """
         try:
             return await self._client.account_number(account, registers=True)
         except NotAllowedError:
@@ -125,7 +130,8 @@ class Reader:
         """Refuse use in another process than the one that made the reader."""
         if self.is_inherited:
             raise UnavailableError(
-                "the subscription belongs to the parent process: subscribe again, with its offsets() as `since`",
+                "the subscription belongs to the parent process: subscribe again, with its offsets() as "
+                "`since`",
                 code=ErrorCode.CLOSED,
                 retriable=False,
             )

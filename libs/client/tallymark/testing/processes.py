@@ -1,7 +1,9 @@
-"""The processes that run servers for tests. Each runs one server after the other, so only the first server waits for the imports.
+"""The processes that run servers for tests.
 
-The server has its own process, because tests patch clocks, sockets and HTTP libraries in theirs. It may also come from another
-environment, where its pinned packages don't meet the application's. `tallymark_node.cli.servers_for_tests` is the other end.
+Each runs one server after the other, so only the first server waits for the imports. The server has its own
+process, because tests patch clocks, sockets and HTTP libraries in theirs. It may also come from another
+environment, where its pinned packages don't meet the application's. `tallymark_node.cli.servers_for_tests` is
+the other end.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ _idle: list[ServerProcess] = []
 
 
 class ServerProcess:
-    """A process that answers each line of JSON with another. It ends with its input, and so with this process."""
+    """A process that answers each line of JSON with another.
+
+    It ends with its input, and so with this process.
+    """
 
     def __init__(self, program: list[str]) -> None:
         # A developer's settings may name real folders, buckets and keys.
@@ -48,7 +53,10 @@ class ServerProcess:
         atexit.register(self.end)
 
     def ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Return the answer to a request. After any exception the process has ended. Raises UnavailableError."""
+        """Return the answer to a request.
+
+        After any exception the process has ended. Raises UnavailableError.
+        """
         assert self._process.stdin is not None, "the input is a pipe"
         assert self._process.stdout is not None, "the output is a pipe"
         try:
@@ -98,7 +106,8 @@ def take_process() -> ServerProcess:
         else:
             return process
     raise UnavailableError(
-        "tests need Tallymark's server: install the extra `local` into this environment, or into another one whose "
+        "tests need Tallymark's server: install the extra `local` into this environment, or into another one "
+        "whose "
         f"`tallymark` command is on the PATH ({'; '.join(causes)})",
         retriable=False,
     )

@@ -32,13 +32,15 @@ def find_definitions(folder: Path) -> Path | None:
 class Server:
     """The real server, empty, with your definitions and a test clock. Use it as `with Server() as server:`.
 
-    The server runs in another process, and its data is deleted at the end. Servers that follow one another have the same addresses,
-    so your application may keep its client. The variables `TALLYMARK_…` don't apply to the server.
+    The server runs in another process, and its data is deleted at the end. Servers that follow one another
+    have the same addresses, so your application may keep its client. The variables `TALLYMARK_…` don't apply
+    to the server.
 
     Args:
-        definitions: a definitions file, of which the metrics, features and plans are applied. True: the nearest `tallymark.toml` in
-            the current folder or above it, if any. False: none.
-        start: the clock's first time: an aware datetime, RFC 3339 text, or a date for its start in UTC. None: the present.
+        definitions: a definitions file, of which the metrics, features and plans are applied. True: the
+            nearest `tallymark.toml` in the current folder or above it, if any. False: none.
+        start: the clock's first time: an aware datetime, RFC 3339 text, or a date for its start in UTC. None:
+            the present.
         **settings: settings of the server, such as `close_after_days=3`.
 
     Attributes:
@@ -136,15 +138,18 @@ class Server:
     ) -> dt.datetime:
         """Move the clock forward, and return its time once everything that was due has happened.
 
-        The events that clients have tracked so far count at the earlier time. The arguments are those of `Client.advance_clock`.
+        The events that clients have tracked so far count at the earlier time. The arguments are those of
+        `Client.advance_clock`.
 
         Raises:
-            InvalidRequestError: the time lies in the past, or the call would block an `AsyncClient` of this server.
+            InvalidRequestError: the time lies in the past, or the call would block an `AsyncClient` of this
+                server.
         """
         running = asyncio._get_running_loop()
         if running is not None and any(one._loop is running for one in self._own_clients()):
             raise InvalidRequestError(
-                "`advance` would block the event loop of an AsyncClient: use `await client.advance_clock(…)`, or "
+                "`advance` would block the event loop of an AsyncClient: use `await "
+                "client.advance_clock(…)`, or "
                 "`await asyncio.to_thread(server.advance, …)`"
             )
         self._wait_for_clients()
@@ -162,7 +167,10 @@ class Server:
         ]
 
     def _wait_for_clients(self) -> None:
-        """Wait until this process's clients are connected, and have stored their tracked events. The server knows only connected ones."""
+        """Wait until this process's clients are connected, and have stored their tracked events.
+
+        The server knows only connected ones.
+        """
         for one in self._own_clients():
             loop = one._loop
             if loop is not None and loop.is_running() and loop is not asyncio._get_running_loop():

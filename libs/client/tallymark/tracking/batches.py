@@ -35,7 +35,8 @@ E = TypeVar("E", bound=Entry)
 
 _ATTEMPT_S: Final = 10.0
 _ERRANDS_AT_ONCE: Final = 16
-# Parts of the time for which the cluster remembers ids, from when an event was tracked. The rest is for requests on their way.
+# Parts of the time for which the cluster remembers ids, from when an event was tracked. The rest is for
+# requests on their way.
 _BEGUN_BY: Final = 6 / 7  # no attempt begins later: 30 of the default 35 days
 _ENDED_BY: Final = 13 / 14  # no attempt goes on for longer
 
@@ -69,7 +70,10 @@ class Batches:
         self.error: Exception | None = None
 
     async def store(self, entries: list[Entry]) -> list[Refusal]:
-        """Return once each entry is stored or refused. The events go first, because a refund follows its take."""
+        """Return once each entry is stored or refused.
+
+        The events go first, because a refund follows its take.
+        """
         refused: list[Refusal] = []
         if events := [one for one in entries if isinstance(one, Tracked)]:
             refused += await self.persist(lambda: self._store_events(events))
@@ -120,7 +124,10 @@ class Batches:
         return min(left_s, _ATTEMPT_S)
 
     async def _check_key(self, events: Iterable[Tracked]) -> list[str]:
-        """Return for each event why the key doesn't cover it, or "". A key that may store nothing raises, so its entries wait."""
+        """Return for each event why the key doesn't cover it, or "".
+
+        A key that may store nothing raises, so its entries wait.
+        """
         asked = IngestCheck([(one.account, one.metric) for one in events])
         checked: IngestChecked = await self._client._call_new(asked, IngestChecked, _ATTEMPT_S)
         return checked.refusals

@@ -49,14 +49,17 @@ class AsyncTrackCalls(AsyncErrandCalls):
     _starting: threading.Lock  # is held while the tracker is made
 
     def track(self, event: Event) -> None:
-        """Queue an event, and return at once. The client stores it in the background, and retries through any outage.
+        """Queue an event, and return at once.
 
-        The event gets an id and the present time, unless it has them, and counts once. With the client's `outbox`, it is in
-        a file when the call returns, and survives the process. Without one, it is lost if the process
-        is killed before it is sent. An event that the server refuses goes to the client's `on_refused`. The call connects the client if necessary.
+        The client stores it in the background, and retries through any outage. The event gets an id and the
+        present time, unless it has them, and counts once. With the client's `outbox`, it is in a file when
+        the call returns, and survives the process. Without one, it is lost if the process is killed before it
+        is sent. An event that the server refuses goes to the client's `on_refused`. The call connects the
+        client if necessary.
 
         Raises:
-            OutboxFullError: the queue has reached `outbox_bytes`, or the disk is full. The event doesn't count.
+            OutboxFullError: the queue has reached `outbox_bytes`, or the disk is full. The event doesn't
+                count.
             InvalidRequestError: the event is invalid, or the outbox's folder can't be used.
             UnavailableError: the client is closed.
         """
@@ -74,7 +77,10 @@ class AsyncTrackCalls(AsyncErrandCalls):
         await self._start_tracker().flush(self._deadline(timeout))
 
     def _start_tracker(self) -> Tracker:
-        """Return the tracker. An application has to be able to start during an outage, and to call from its worker threads."""
+        """Return the tracker.
+
+        An application has to be able to start during an outage, and to call from its worker threads.
+        """
         hosts.notice_fork()
         loop = self._loop
         if (tracker := self._tracker) is not None and not tracker.loop.is_closed():

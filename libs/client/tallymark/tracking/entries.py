@@ -1,7 +1,7 @@
 """What a client's queue holds, and the bytes of each entry. Pure.
 
-An **entry** is an event or an **errand**: a settlement, a release, a refund or a withdrawal. Sending an entry again changes nothing.
-Its **payload** is MessagePack: an array for an event, and a map for an errand.
+An **entry** is an event or an **errand**: a settlement, a release, a refund or a withdrawal. Sending an entry
+again changes nothing. Its **payload** is MessagePack: an array for an event, and a map for an errand.
 """
 
 from __future__ import annotations
@@ -164,7 +164,10 @@ def payload_of(event: Event, tracked_ns: int, time_ns: int | None, new_id: str) 
 
 @lru_cache(maxsize=16_384, typed=True)
 def _is_plain(account: int | str, metric: str) -> bool:
-    """Return whether an account and a metric are valid as they are. Raises one of `GIVE_UP` for some that aren't."""
+    """Return whether an account and a metric are valid as they are.
+
+    Raises one of `GIVE_UP` for some that aren't.
+    """
     check_code(metric)
     if type(account) is str:
         account_of(account)

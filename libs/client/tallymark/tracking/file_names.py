@@ -1,11 +1,14 @@
-"""The names of an outbox's files. Pure. The JavaScript and Go clients make the same labels, and the same names of kept files.
+"""The names of an outbox's files.
+
+Pure. The JavaScript and Go clients make the same labels, and the same names of kept files.
 
     WRITER-NUMBER.LABEL.python-outbox2             a segment
     WRITER-NUMBER.LABEL.python-shares              the shares that a client has asked for
     refused-TIME-RANDOM.CAUSE.LANGUAGE.LABEL.jsonl kept entries
 
-A **label** says whom a file is for: `cluster-ID`, or before a client's first contact `at-ADDRESS`. A segment named
-`WRITER-NUMBER.python-outbox` has no label, and is for any cluster. Clients that write such segments can't read errands.
+A **label** says whom a file is for: `cluster-ID`, or before a client's first contact `at-ADDRESS`. A segment
+named `WRITER-NUMBER.python-outbox` has no label, and is for any cluster. Clients that write such segments
+can't read errands.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""Kept entries: those that the server has refused for a cause that can pass. `tallymark outbox resend` sends them again.
+"""Kept entries: those that the server has refused for a cause that can pass.
 
-All three clients write the same files (`file_names`), with a JSON value on each line. An event is an array, so that it takes about as
-much room as it did in its segment. Fields at the end are left out if they have their defaults::
+`tallymark outbox resend` sends them again. All three clients write the same files (`file_names`), with a JSON
+value on each line. An event is an array, so that it takes about as much room as it did in its segment. Fields
+at the end are left out if they have their defaults::
 
     [account, metric, value, id, time, properties, operation, when it was tracked]
 
-Python gives times in nanoseconds, and an id of another type than text as `{"hex": …}`. JavaScript and Go give the values and times that
-they would send by HTTP, and the last field in seconds. An errand is an object.
+Python gives times in nanoseconds, and an id of another type than text as `{"hex": …}`. JavaScript and Go give
+the values and times that they would send by HTTP, and the last field in seconds. An errand is an object.
 """
 
 from __future__ import annotations
@@ -60,9 +61,9 @@ def entry_in(line: bytes) -> Entry:
 
 
 def append(folder: Path, suffix: str, lines: bytes, file_bytes: int, unique: str) -> None:
-    """Append lines to the newest file with a suffix, or to a new one if that has `file_bytes`. Raises OSError.
+    """Append lines to the newest file with a suffix, or to a new one if that has `file_bytes`.
 
-    Processes share the files, so short-lived workers don't leave one each.
+    Raises OSError. Processes share the files, so short-lived workers don't leave one each.
     """
     if newest := max(folder.glob(f"refused-*{suffix}"), default=None):
         with (

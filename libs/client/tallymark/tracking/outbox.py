@@ -1,10 +1,12 @@
 """The outbox: a folder whose files are the queue of tracked events, shared by the processes of one machine.
 
-Each client appends to **segments** of its own, and holds a lock (`flock`) on each until it deletes it. The system frees the
-locks of a dead process, so a segment that anybody can lock is an **orphan**: whoever locks it sends and deletes it. Nothing
-records how much of a segment is stored. An orphan is sent from its start, and event ids make that harmless.
+Each client appends to **segments** of its own, and holds a lock (`flock`) on each until it deletes it. The
+system frees the locks of a dead process, so a segment that anybody can lock is an **orphan**: whoever locks
+it sends and deletes it. Nothing records how much of a segment is stored. An orphan is sent from its start,
+and event ids make that harmless.
 
-Files of kept entries and damaged files are **spare**: they count towards the folder's limit, and give way to new events.
+Files of kept entries and damaged files are **spare**: they count towards the folder's limit, and give way to
+new events.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ class Outbox:
 
     Attributes:
         records_refusals: whether refused events that aren't kept go into a file.
-        drops: a sentence for each spare file that has given way. The client's loop logs them, because a log handler may call `track`.
+        drops: a sentence for each spare file that has given way. The client's loop logs them, because a log
+            handler may call `track`.
 
     Raises:
         InvalidRequestError: the folder can't be used.
@@ -90,7 +93,8 @@ class Outbox:
             size = segment.size + len(record)
             if size + self._others_bytes > self._bytes_max and not self._make_room(size):
                 raise OutboxFullError(
-                    f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self.folder}: the server is away or too slow; call track again later, or raise outbox_bytes"
+                    f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self.folder}: the "
+                    "server is away or too slow; call track again later, or raise outbox_bytes"
                 )
             if os.pwrite(segment.descriptor, record, segment.size) < len(
                 record
@@ -118,7 +122,10 @@ class Outbox:
         self._others_bytes, self._spare = total, sorted(spare, reverse=True)
 
     def _make_room(self, size: int) -> bool:
-        """Delete spare files, the oldest first, until the last segment can have a size. Return whether it can."""
+        """Delete spare files, the oldest first, until the last segment can have a size.
+
+        Return whether it can.
+        """
         if self._spare or self._has_shrunk:
             self._measure()
         while self._spare and size + self._others_bytes > self._bytes_max:
@@ -171,7 +178,10 @@ class Outbox:
         self.label = label
 
     def close(self) -> None:
-        """Delete what is stored, and leave the rest to other clients, on the disk. The caller holds the lock."""
+        """Delete what is stored, and leave the rest to other clients, on the disk.
+
+        The caller holds the lock.
+        """
         for segment in self._segments:
             self._left.add(file_names.checksum_name(segment.path.name))
             with contextlib.suppress(OSError):  # the next client sends what stays
@@ -191,7 +201,10 @@ class Outbox:
     # ------------------------------------------------------------ the files of other clients
 
     def names(self) -> list[str]:
-        """Return the names in the folder, sorted. So each client's segments are in the order of their events. Raises OSError."""
+        """Return the names in the folder, sorted.
+
+        So each client's segments are in the order of their events. Raises OSError.
+        """
         try:
             return sorted(os.listdir(self.folder))  # noqa: PTH208 - a path for each name takes ten times as long
         except FileNotFoundError:
@@ -239,7 +252,10 @@ class Outbox:
             self._make_room((self._segments[-1].size if self._segments else 0) - sending)
 
     def add_refused(self, lines: bytes) -> None:
-        """Append to the file of refused events, which replaces the older one when it is full. Raises OSError."""
+        """Append to the file of refused events, which replaces the older one when it is full.
+
+        Raises OSError.
+        """
         path = self.folder / REFUSED_FILE
         with contextlib.suppress(FileNotFoundError):
             if path.stat().st_size + len(lines) > REFUSED_BYTES_MAX:

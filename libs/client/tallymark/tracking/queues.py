@@ -20,7 +20,10 @@ _LOCK_S: Final = 0.2
 
 
 class OutboxFullError(BackpressureError):
-    """A tracked event wasn't accepted: the outbox, the queue in memory or the disk is full. The event doesn't count."""
+    """A tracked event wasn't accepted: the outbox, the queue in memory or the disk is full.
+
+    The event doesn't count.
+    """
 
 
 class Queue(Protocol):
@@ -41,7 +44,8 @@ def held_briefly(lock: threading.Lock) -> Iterator[None]:
     """Hold the lock on the client's loop.
 
     Raises:
-        UnavailableError: a caller keeps the lock. A signal handler may have interrupted it, and be waiting for the loop.
+        UnavailableError: a caller keeps the lock. A signal handler may have interrupted it, and be waiting
+            for the loop.
     """
     if not lock.acquire(timeout=_LOCK_S):
         raise UnavailableError("a call of track or take doesn't return")
@@ -73,7 +77,8 @@ class MemoryQueue:
         added = self._added_bytes + len(payload) + _ENTRY_BYTES
         if added - self._finished_bytes > self._bytes_max:
             raise OutboxFullError(
-                f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in memory: the server is away or too slow; call track again later, or raise outbox_bytes"
+                f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in memory: the server is "
+                "away or too slow; call track again later, or raise outbox_bytes"
             )
         self._added_bytes = added
         self._payloads.append(payload)

@@ -5,8 +5,8 @@ In a file, each payload of `entries` is a **record**::
     0      2          6          10
     | mark | length   | CRC-32   | payload
 
-The checksum covers the payload, and starts from that of the file's name. So an event's text can't pass for a record when
-a reader looks for the next mark after damage.
+The checksum covers the payload, and starts from that of the file's name. So an event's text can't pass for a
+record when a reader looks for the next mark after damage.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class Parsed(NamedTuple):
 
     payloads: list[bytes]
     size: int  # of the bytes that are dealt with
-    damaged: int  # of these, the bytes that are no records. An unfinished write looks like a file that was cut short
+    # of these, the bytes that are no records. An unfinished write looks like a file that was cut short
+    damaged: int
 
 
 def parse(data: bytes, seed: int, *, is_end: bool, most: int) -> Parsed:

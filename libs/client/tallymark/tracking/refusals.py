@@ -79,7 +79,10 @@ def refusal_of(entry: Entry, error: TallymarkError) -> Refusal:
 
 
 def keep(outbox: Outbox | None, refusals: list[Refusal]) -> bool:
-    """Write the curable refusals to kept files, and the others to the file of refusals. Return whether that has worked."""
+    """Write the curable refusals to kept files, and the others to the file of refusals.
+
+    Return whether that has worked.
+    """
     if outbox is None:
         return False
     kept, final = defaultdict[str, list[bytes]](list), []

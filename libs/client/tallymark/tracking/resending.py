@@ -1,4 +1,7 @@
-"""Sends the kept entries of an outbox again, for `tallymark outbox resend`. It deletes only stored entries, and those of erased accounts."""
+"""Sends the kept entries of an outbox again, for `tallymark outbox resend`.
+
+It deletes only stored entries, and those of erased accounts.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ from tallymark_protocol.errors import NotFoundError, Reason, TallymarkError
 _RESENDING: Final = "resending"  # in place of the cause, so that no client appends to the file
 
 Reader = Callable[[str, bytes], Entry]
-"""Returns the entry of a line that a client of some language has written. Raises ValueError, or the server's error for the entry."""
+"""Returns the entry of a line that a client of some language has written.
+
+Raises ValueError, or the server's error for the entry.
+"""
 
 
 class Resent(NamedTuple):
@@ -92,7 +98,10 @@ def _kept_files(folder: Path) -> list[tuple[Path, re.Match[str]]]:
 
 
 class _ClaimedFile:
-    """A kept file under a name to which no client appends. `kept` counts the lines that stay, by cause and message."""
+    """A kept file under a name to which no client appends.
+
+    `kept` counts the lines that stay, by cause and message.
+    """
 
     def __init__(self, path: Path, kept: Counter[tuple[str, str]]) -> None:
         self._stem, _, self._language, self._label, _ = path.name.split(".")

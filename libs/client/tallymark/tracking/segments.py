@@ -37,7 +37,10 @@ class Segment:
 
     @classmethod
     def lock(cls, path: Path, *, is_new: bool) -> Segment | None:
-        """Open and lock a segment; return None if another client has it, or has deleted it. Raises OSError."""
+        """Open and lock a segment; return None if another client has it, or has deleted it.
+
+        Raises OSError.
+        """
         import fcntl
 
         try:
@@ -61,7 +64,10 @@ class Segment:
 
     @classmethod
     def create(cls, folder: Path, names: Iterator[str]) -> Segment:
-        """Make and lock a file under the next of some names, and its folder if that is missing. Raises OSError."""
+        """Make and lock a file under the next of some names, and its folder if that is missing.
+
+        Raises OSError.
+        """
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         while (segment := cls.lock(folder / next(names), is_new=True)) is None:
             pass

@@ -1,7 +1,7 @@
 """The file in which a client notes its shares, so that another client can release them after its death (ADR 41).
 
-A share is noted before it is asked for. The client touches the file each second, so an untouched file's shares are no longer usable,
-and no request for one is on its way.
+A share is noted before it is asked for. The client touches the file each second, so an untouched file's
+shares are no longer usable, and no request for one is on its way.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _SILENT_NS: Final = (limits.SHARE_USABLE_SECONDS + 2) * SECOND_NS
 
 
 def are_releasable(outbox: Outbox, notes: Segment, now_ns: int) -> bool:
-    """Return whether a dead client's shares are no longer usable, and all its events are stored. Raises OSError."""
+    """Return whether a dead client's shares are no longer usable, and all its events are stored.
+
+    Raises OSError.
+    """
     if abs(now_ns - os.fstat(notes.descriptor).st_mtime_ns) < _SILENT_NS:
         return False
     return file_names.writer_of(notes.path.name) not in map(

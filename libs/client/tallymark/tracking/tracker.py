@@ -1,9 +1,11 @@
 """`Tracker`: queues entries on the callers' threads, and stores them from the client's loop.
 
-A caller never wakes the loop, which would cost more than the rest of its call. The loop polls the queue instead.
+A caller never wakes the loop, which would cost more than the rest of its call. The loop polls the queue
+instead.
 
-A call that waits for its outcome, such as `settle`, queues its entry first, and then makes its own attempt. Its **claim** tells
-the sender whether the entry still has to be sent. So the call waits behind no other entry, and nothing is lost if it is cancelled.
+A call that waits for its outcome, such as `settle`, queues its entry first, and then makes its own attempt.
+Its **claim** tells the sender whether the entry still has to be sent. So the call waits behind no other
+entry, and nothing is lost if it is cancelled.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ from tallymark_protocol.model import Event
 _log = logging.getLogger("tallymark")
 
 Claim = Callable[[], Awaitable[bool]]
-"""Returns whether a call's own attempt has dealt with its entry. Raises TallymarkError while that isn't known."""
+"""Returns whether a call's own attempt has dealt with its entry.
+
+Raises TallymarkError while that isn't known.
+"""
 
 OUTBOX_BYTES: Final = 128 * 2**20
 _BUSY_S: Final = 0.05  # between two polls of the queue, if the first one found events
@@ -88,7 +93,9 @@ def cancel_all(tasks: list[asyncio.Task[None]]) -> None:
 
 
 class Tracker:
-    """The queue of one client, in one process and on one event loop. Call `resume` on the loop to start sending.
+    """The queue of one client, in one process and on one event loop.
+
+    Call `resume` on the loop to start sending.
 
     Args:
         client: stores the entries.
@@ -155,7 +162,10 @@ class Tracker:
             self._append(payload)
 
     def append(self, event: Event, time_ns: int | None, *, is_now: bool = False) -> bytes:
-        """Queue an event with a time, or with the present one, and return its payload. The caller holds the lock. Raises as `track`."""
+        """Queue an event with a time, or with the present one, and return its payload.
+
+        The caller holds the lock. Raises as `track`.
+        """
         now_ns = self._wall_ns()
         payload = payload_of(
             event, now_ns, now_ns if is_now else time_ns, f"{self._prefix}-{next(self._numbers)}"
@@ -166,7 +176,8 @@ class Tracker:
     def add(self, errand: Errand) -> bytes:
         """Queue an errand, and return its payload. Raises as `track`.
 
-        The garbage collector may end a reservation's block in the middle of `track`, so the wait for the lock is bounded.
+        The garbage collector may end a reservation's block in the middle of `track`, so the wait for the lock
+        is bounded.
         """
         payload = payload_of_errand(errand)
         if len(payload) > PAYLOAD_BYTES_MAX:
@@ -182,7 +193,8 @@ class Tracker:
             self._queue.append(payload)
             self.appended += 1
         except BaseException as error:
-            # After an interrupt the event may be queued. The sender mends a count that is too high, but none that is too low.
+            # After an interrupt the event may be queued. The sender mends a count that is too high, but none
+            # that is too low.
             self.appended += not isinstance(error, OutboxFullError)
             raise
 
@@ -198,7 +210,10 @@ class Tracker:
             self._tasks += [start_task(self._tidy(self._outbox)), start_task(self._watch(self._outbox))]
 
     def connected(self, cluster: str) -> None:
-        """Learn which cluster answers, before anything is sent to it. An attempt for another cluster's files must not go on."""
+        """Learn which cluster answers, before anything is sent to it.
+
+        An attempt for another cluster's files must not go on.
+        """
         self._has_contact = True
         if cluster and self._outbox is not None and file_names.cluster_label(cluster) != self._label:
             self._label = file_names.cluster_label(cluster)
@@ -207,7 +222,10 @@ class Tracker:
                 self._follow_cluster(self._outbox)
 
     def _follow_cluster(self, outbox: Outbox) -> None:
-        """Name the connected cluster in the client's segments. Segments that name another cluster stay for that one."""
+        """Name the connected cluster in the client's segments.
+
+        Segments that name another cluster stay for that one.
+        """
         with held_briefly(self.lock):
             left = 0
             if outbox.label not in self._addresses:
@@ -234,7 +252,10 @@ class Tracker:
                 self._batches.note_failure(error)
 
     async def _send_queued(self) -> bool:
-        """Send the entries that are queued by now, and later ones while they fill batches. Return whether there were any."""
+        """Send the entries that are queued by now, and later ones while they fill batches.
+
+        Return whether there were any.
+        """
         if self._outbox is not None and self._outbox.label != self._label:
             self._follow_cluster(self._outbox)
         first, wanted = self.finished, self.appended
@@ -339,7 +360,8 @@ class Tracker:
                     orphan.finish()
                 orphan.remove()
                 return True
-        # The wait holds no lock, which would keep the file from its own cluster's clients. `connected` starts the poll again.
+        # The wait holds no lock, which would keep the file from its own cluster's clients. `connected` starts
+        # the poll again.
         if not self._has_contact:
             await self._batches.persist(lambda: self._client._topology(None))
         self._report_stranger(outbox, label)
@@ -349,7 +371,8 @@ class Tracker:
         if label not in self._strangers:
             self._strangers.add(label)
             _log.warning(
-                "the outbox %s has events for %s, which this client of %s doesn't send: see `tallymark outbox show`",
+                "the outbox %s has events for %s, which this client of %s doesn't send: see `tallymark "
+                "outbox show`",
                 outbox.folder,
                 label,
                 self._label,
@@ -367,7 +390,10 @@ class Tracker:
         return self._batches.error is not None
 
     async def wait_finished(self, deadline: float) -> bool:
-        """Wait until the entries that are queued by now are stored or refused. Return False if the deadline or the end comes first."""
+        """Wait until the entries that are queued by now are stored or refused.
+
+        Return False if the deadline or the end comes first.
+        """
         count = self.appended
         return await self._wait(lambda: self.finished >= count, self._due, deadline)
 
@@ -408,7 +434,8 @@ class Tracker:
         tasks, self._tasks = self._tasks, []
         cancel_all(tasks)
         if self._outbox is not None and self.notes is not None:
-            # Otherwise an interrupted call still writes to the files, which stay locked until the process ends.
+            # Otherwise an interrupted call still writes to the files, which stay locked until the process
+            # ends.
             with contextlib.suppress(UnavailableError), held_briefly(self.lock):
                 self._outbox.close()
             self.notes.close()

@@ -1,4 +1,5 @@
-/* What many accounts have of a feature, for the list of customers and for alerts on the pace (ADR 57). Nothing is changed.
+/* What many accounts have of a feature, for the list of customers and for alerts on the pace (ADR 57).
+ * Nothing is changed.
  *
  * Windows follow the calendar, which Python knows. Where an account's window is over, its row says so.
  */
@@ -42,7 +43,8 @@ static int64_t every_of(const tm_ledger *ledger, const tm_grant *grant) {
     return every <= EVERY_YEAR ? every : 0;
 }
 
-/* Keep the window in which the account gets one alert. A daily allowance beside a longer one mustn't repeat the alert. */
+/* Keep the window in which the account gets one alert. A daily allowance beside a longer one mustn't repeat
+ * the alert. */
 static void add_window(const tm_grant *grant, int64_t every, tm_account_row *found, balances *list) {
     bool is_long = every > EVERY_DAY;
     if (!every || (list->has_long_window && !is_long)) return;
@@ -51,7 +53,8 @@ static void add_window(const tm_grant *grant, int64_t every, tm_account_row *fou
     list->has_long_window = is_long;
 }
 
-static void add_running(const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balances *list) {
+static void add_running(
+    const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balances *list) {
     int64_t amount = amount_of(ledger, grant), used = clamped(to_wide(grant->present.used));
     bool is_unlimited = amount == UNLIMITED || found->amount == UNLIMITED;
     found->amount = is_unlimited ? UNLIMITED : clamped((wide)found->amount + max_i64(amount, used));
@@ -68,7 +71,8 @@ static void add_running(const tm_ledger *ledger, const tm_grant *grant, tm_accou
             .expires_ns = grant->expires_ns,
             .every = every_of(ledger, grant),
             .kind = grant->every,
-            .was_used_up = used && was_used_up(ledger, grant), /* an unused default allowance may have no row */
+            .was_used_up =
+                used && was_used_up(ledger, grant), /* an unused default allowance may have no row */
         });
     found->overage = clamped((wide)found->overage + to_wide(grant->present.beyond));
     add_window(grant, every_of(ledger, grant), found, list);
@@ -85,8 +89,8 @@ static bool is_unused(const tm_ledger *ledger, int64_t first, const tm_grant *gr
     return true;
 }
 
-static void add_default(
-    const tm_ledger *ledger, const tm_grant *own, int64_t feature, int64_t now, tm_account_row *found, balances *list) {
+static void add_default(const tm_ledger *ledger, const tm_grant *own, int64_t feature, int64_t now,
+    tm_account_row *found, balances *list) {
     const tm_feature *allowance = &ledger->features[feature];
     if (own && is_running(own, allowance, now)) {
         add_running(ledger, own, found, list);
@@ -98,7 +102,8 @@ static void add_default(
     }
 }
 
-static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, tm_account_row *found, balances *list) {
+static void read_account(
+    const tm_ledger *ledger, int64_t feature, int64_t now, tm_account_row *found, balances *list) {
     int64_t first = tm_first_grant(ledger, found->account, feature);
     *found = (tm_account_row){.account = found->account, .known = KNOWN_ALL, .refused_ns = found->refused_ns};
     list->count = 0;
@@ -122,7 +127,8 @@ static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, 
         if (now < renewal_of(ledger, grant))
             add_running(ledger, grant, found, list);
         else
-            found->known = min_i64(found->known, is_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
+            found->known =
+                min_i64(found->known, is_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
     }
     if (!is_replaced && ledger->features[feature].amount != NOTHING)
         add_default(ledger, own, feature, now, found, list);
@@ -144,8 +150,8 @@ static void read_account(const tm_ledger *ledger, int64_t feature, int64_t now, 
 }
 
 int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
-    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature, int64_t now,
-    tm_account_row *rows, int64_t count, int64_t cells_max) {
+    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature,
+    int64_t now, tm_account_row *rows, int64_t count, int64_t cells_max) {
     balances list;
     int64_t done = 0;
     for (int64_t cells = 0; done < count && cells < cells_max; done++) {

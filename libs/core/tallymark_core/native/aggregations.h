@@ -1,4 +1,5 @@
-/* A metric's total from the statistics of its events, as `tallymark_protocol.arithmetic.aggregations` has it in Python. */
+/* A metric's total from the statistics of its events, as `tallymark_protocol.arithmetic.aggregations` has it
+ * in Python. */
 #ifndef TM_AGGREGATIONS_H
 #define TM_AGGREGATIONS_H
 
@@ -42,7 +43,8 @@ typedef struct {
     int64_t distinct;
 } figures;
 
-/* Return a total that thresholds are compared with. Totals over time need a clock, and are worked out elsewhere. */
+/* Return a total that thresholds are compared with. Totals over time need a clock, and are worked out
+ * elsewhere. */
 static inline wide total_of(int64_t aggregation, figures of) {
     switch ((enum tm_aggregation)aggregation) { /* the compiler names a missing case */
         case AGGREGATION_COUNT: return of.count;

@@ -22,7 +22,8 @@ static bool is_listed(const int64_t *days, int64_t count, int64_t day) {
     return false;
 }
 
-/* Add a cell to the row of its account, or subtract it. Nobody knows the least, greatest or last event of what is left then. */
+/* Add a cell to the row of its account, or subtract it. Nobody knows the least, greatest or last event of
+ * what is left then. */
 static void add_cell(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell, int64_t sign) {
     if (sign < 0) {
         add_to_sum(row, ~cell->lo + 1, ~cell->hi + (cell->lo == 0));
@@ -46,8 +47,8 @@ static void add_cell(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell,
     row->count += cell->count;
 }
 
-int64_t tm_add_days_to_rows(const tm_scan *scan, const tm_fold *fold, const tm_day_ranges *ranges, const int64_t *signs,
-    int64_t metrics, const int64_t *groups, int64_t begin, int64_t *lacking) {
+int64_t tm_add_days_to_rows(const tm_scan *scan, const tm_fold *fold, const tm_day_ranges *ranges,
+    const int64_t *signs, int64_t metrics, const int64_t *groups, int64_t begin, int64_t *lacking) {
     bool has_accounts = scan->request->keep_accounts != 0;
     int64_t first = ranges->starts[0], end = ranges->ends[ranges->count - 1], range = 0;
     for (int64_t row = begin; row < fold->counters->cells; row++) {
@@ -57,7 +58,8 @@ int64_t tm_add_days_to_rows(const tm_scan *scan, const tm_fold *fold, const tm_d
         int64_t found = range_of(ranges, cell->start, range);
         if (found < 0 || is_listed(ranges->skipped, ranges->skipped_count, cell->start)) continue;
         range = found;
-        if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW) && !is_listed(lacking + 1, lacking[0], cell->start))
+        if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW) &&
+            !is_listed(lacking + 1, lacking[0], cell->start))
             lacking[++lacking[0]] = cell->start;
         int64_t group = groups[cell->combination];
         if (group < 0 || cell->count == 0) continue;
@@ -69,8 +71,8 @@ int64_t tm_add_days_to_rows(const tm_scan *scan, const tm_fold *fold, const tm_d
     return fold->counters->cells;
 }
 
-int64_t tm_add_periods_to_rows(const tm_scan *scan, const tm_fold *fold, const int64_t *signs, int64_t metrics,
-    const int64_t *starts, const int64_t *buckets, int64_t count, int64_t begin) {
+int64_t tm_add_periods_to_rows(const tm_scan *scan, const tm_fold *fold, const int64_t *signs,
+    int64_t metrics, const int64_t *starts, const int64_t *buckets, int64_t count, int64_t begin) {
     bool has_accounts = scan->request->keep_accounts != 0;
     for (int64_t row = begin; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];

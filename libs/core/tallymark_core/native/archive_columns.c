@@ -1,10 +1,11 @@
-/* The archive's columns from records of the log: values of fixed width, and ids, texts and property sets as text.
+/* The archive's columns from records of the log: values of fixed width, and ids, texts and property sets as
+ * text.
  *
- * `tm_decode_records` writes values of fixed width straight to their columns, and notes only positions for ids, texts and
- * property sets. The other functions write those to a pool with room for the longest result. The text of a property set
- * depends on the metric, so one set may become as many texts as there are events; therefore sets are numbered and written
- * on sorted rows, for as many rows at a time as there is memory for. Every byte that is read here has passed a checksum, and
- * was validated before it was logged.
+ * `tm_decode_records` writes values of fixed width straight to their columns, and notes only positions for
+ * ids, texts and property sets. The other functions write those to a pool with room for the longest result.
+ * The text of a property set depends on the metric, so one set may become as many texts as there are events;
+ * therefore sets are numbered and written on sorted rows, for as many rows at a time as there is memory for.
+ * Every byte that is read here has passed a checksum, and was validated before it was logged.
  */
 #include "defects.h"
 #include "record_batches.h"
@@ -18,7 +19,8 @@ static int64_t find_code(const tm_code_table *table, const uint8_t *code, int64_
     *slot = (int64_t)(hash_bytes(code, length, 0) & (uint64_t)mask);
     for (; table->index[*slot] >= 0; *slot = (*slot + 1) & mask) {
         const tm_code *known = &table->codes[table->index[*slot]];
-        if (known->end - known->start == length && equal_bytes(table->pool + known->start, code, length)) break;
+        if (known->end - known->start == length && equal_bytes(table->pool + known->start, code, length))
+            break;
     }
     return table->index[*slot];
 }
@@ -37,7 +39,8 @@ void tm_index_codes(const tm_code_table *table, int64_t count) {
     for (int64_t c = 0; c < count; c++) {
         const tm_code *code = &table->codes[c];
         int64_t mask = table->index_size - 1;
-        int64_t slot = (int64_t)(hash_bytes(table->pool + code->start, code->end - code->start, 0) & (uint64_t)mask);
+        int64_t slot =
+            (int64_t)(hash_bytes(table->pool + code->start, code->end - code->start, 0) & (uint64_t)mask);
         while (table->index[slot] >= 0) slot = (slot + 1) & mask;
         table->index[slot] = (int32_t)c;
     }
@@ -46,8 +49,8 @@ void tm_index_codes(const tm_code_table *table, int64_t count) {
 /* ---------------------------------------------------------------- columns of fixed width */
 
 /* Return the number in the run of a record's property set, which gets one if it is new. */
-static int64_t number_of_set(
-    const tm_decoding *to, const uint8_t *data, const tm_columns *columns, int64_t properties, int64_t first) {
+static int64_t number_of_set(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
+    int64_t properties, int64_t first) {
     int64_t *number = &to->memo[properties - 1];
     /* What an earlier record left in the memo is below the record's first set. */
     if (*number >= first) return *number;
@@ -57,10 +60,11 @@ static int64_t number_of_set(
     return *number;
 }
 
-static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_columns *columns, const tm_record *record,
-    int64_t i, int64_t metric, int64_t first_set) {
+static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
+    const tm_record *record, int64_t i, int64_t metric, int64_t first_set) {
     tm_decoding_state *state = to->state;
-    int64_t row = state->rows++, sent = sent_time_of(data, columns, i), properties = properties_of(data, columns, i);
+    int64_t row = state->rows++, sent = sent_time_of(data, columns, i),
+            properties = properties_of(data, columns, i);
     span id = id_of(data, columns, i), text = text_of(data, columns, i);
     to->wide[WIDE_METRIC * to->room + row] = metric;
     to->wide[WIDE_ACCOUNT * to->room + row] = (int64_t)account_of(data, columns, i);
@@ -69,7 +73,8 @@ static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_co
     to->wide[WIDE_VALUE * to->room + row] = value_of(data, columns, i);
     to->wide[WIDE_OFFSET * to->room + row] = record->base_offset + i;
     to->wide[WIDE_SET * to->room + row] =
-        properties == 0 ? 0 : 1 + state->sets_before + number_of_set(to, data, columns, properties, first_set);
+        properties == 0 ? 0
+                        : 1 + state->sets_before + number_of_set(to, data, columns, properties, first_set);
     to->narrow[NARROW_OPERATION * to->room + row] = (uint8_t)operation_of(data, columns, i);
     to->narrow[NARROW_TIME_GIVEN * to->room + row] = sent != TIME_ABSENT;
     to->narrow[NARROW_ID_KIND * to->room + row] = id.end > id.start ? data[id.start] : 0;
@@ -92,12 +97,14 @@ int64_t tm_decode_records(const uint8_t *data, int64_t size, const tm_record *re
         int64_t metrics = columns.encoding[COLUMN_METRIC] == ABSENT ? 1 : columns.metrics;
         for (int64_t k = 0; k < metrics; k++) {
             span code = metric_code_of(data, &columns, k);
-            to->metrics[k] = metric_at(codes, data + code.start, code.end - code.start, records[r].base_offset);
+            to->metrics[k] =
+                metric_at(codes, data + code.start, code.end - code.start, records[r].base_offset);
         }
         int64_t first_set = to->state->sets;
         for (int64_t i = 0; i < columns.events; i++) {
             uint8_t verdict = verdicts < 0 ? ACCEPTED : data[verdicts + i];
-            if (verdict != ACCEPTED && !(HAS_DEFECT(DEFECT_ARCHIVE_REPEATS) && verdict == DUPLICATE)) continue;
+            if (verdict != ACCEPTED && !(HAS_DEFECT(DEFECT_ARCHIVE_REPEATS) && verdict == DUPLICATE))
+                continue;
             int64_t metric = to->metrics[metric_of(data, &columns, i)];
             if (metric < 0) return DECODE_NO_METRIC;
             decode_event(to, data, &columns, &records[r], i, metric, first_set);
@@ -171,7 +178,8 @@ static uint8_t *write_id(uint8_t *to, const uint8_t *id, int64_t length) {
     return to;
 }
 
-int64_t tm_write_ids(const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
+int64_t tm_write_ids(
+    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
     uint8_t *to = pool;
     for (int64_t i = 0; i < count; i++) {
         tm_interval id = places[i].id;
@@ -181,7 +189,8 @@ int64_t tm_write_ids(const uint8_t *data, const tm_text_places *places, int64_t 
     return to - pool;
 }
 
-int64_t tm_write_texts(const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
+int64_t tm_write_texts(
+    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
     uint8_t *to = pool;
     for (int64_t i = 0; i < count; i++) {
         const uint8_t *text = data + places[i].text.start;
@@ -247,17 +256,20 @@ static uint8_t *write_quoted(uint8_t *to, const uint8_t *text, int64_t length) {
     return to;
 }
 
-static bool is_declared(const tm_declared_keys *declared, int64_t metric, const uint8_t *key, int64_t length) {
+static bool is_declared(
+    const tm_declared_keys *declared, int64_t metric, const uint8_t *key, int64_t length) {
     tm_interval keys = declared->of_metric[metric];
     for (int64_t k = keys.start; k < keys.end; k++) {
         tm_interval known = declared->bounds[k];
-        if (known.end - known.start == length && equal_bytes(declared->keys + known.start, key, length)) return true;
+        if (known.end - known.start == length && equal_bytes(declared->keys + known.start, key, length))
+            return true;
     }
     return false;
 }
 
-void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t count, const tm_declared_keys *declared,
-    uint8_t *declared_pool, int64_t *declared_ends, uint8_t *other_pool, int64_t *other_ends) {
+void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t count,
+    const tm_declared_keys *declared, uint8_t *declared_pool, int64_t *declared_ends, uint8_t *other_pool,
+    int64_t *other_ends) {
     uint8_t *to[2] = {other_pool, declared_pool};
     for (int64_t e = 0; e < count; e++) {
         uint8_t *start[2] = {to[0], to[1]};
@@ -270,7 +282,8 @@ void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t cou
             *to[which] = to[which] == start[which] ? '{' : ',';
             to[which] = write_quoted(to[which] + 1, key, key_length);
             *to[which]++ = ':';
-            to[which] = write_quoted(to[which], data + found.value.start, found.value.end - found.value.start);
+            to[which] =
+                write_quoted(to[which], data + found.value.start, found.value.end - found.value.start);
         }
         for (int which = 0; which < 2; which++)
             if (to[which] > start[which]) *to[which]++ = '}';

@@ -1,12 +1,15 @@
 /* Scans over columns of archived events. They fill the same rows as scans over the log, by the same rules.
  *
- * Property sets and texts first get the form that they have in the log, so that all later steps are shared. Malformed texts
- * are reported, and never read beyond their bounds.
+ * Property sets and texts first get the form that they have in the log, so that all later steps are shared.
+ * Malformed texts are reported, and never read beyond their bounds.
  */
 #include "columns.h"
 #include "scan_rows.h"
 
-enum { KEY_BYTES = 255, VALUE_BYTES = 65535 }; /* a set's key has a length of one byte, its value one of two */
+enum {
+    KEY_BYTES = 255,
+    VALUE_BYTES = 65535
+}; /* a set's key has a length of one byte, its value one of two */
 
 static inline int64_t number_at(tm_numbers column, int64_t i) {
     return column.values[i * column.step];
@@ -27,7 +30,8 @@ static int64_t next_of_account(const tm_archived_events *events, int64_t i, uint
 static int64_t group_of(
     const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t offset, int64_t *memo) {
     int64_t set = events->set_of.values[i * events->set_of.step];
-    int64_t epoch = 0, high = events->since_count; /* an epoch: how many declarations came at or before the offset */
+    int64_t epoch = 0,
+            high = events->since_count; /* an epoch: how many declarations came at or before the offset */
     while (epoch < high) {
         int64_t middle = (epoch + high) >> 1;
         if (events->sinces[middle] <= offset)
@@ -100,7 +104,8 @@ int64_t tm_select_archived(
         if (!choice->all_accounts) i = next_of_account(events, i, choice->account);
         if (i >= events->count) break;
         int64_t offset = events->offsets[i], time = events->times[i];
-        if (offset < choice->first_offset || offset >= last || time < choice->start || time >= choice->end) continue;
+        if (offset < choice->first_offset || offset >= last || time < choice->start || time >= choice->end)
+            continue;
         if (!choice->all_metrics && number_at(events->uid, i) != choice->uid) continue;
         found[count++] = (tm_hit){offset, i};
     }
@@ -109,7 +114,8 @@ int64_t tm_select_archived(
 
 /* ---------------------------------------------------------------- texts, back in the form of the log */
 
-/* A text that is read and one that is written, and how far each has got. `at` is -1 once the text is none of ours. */
+/* A text that is read and one that is written, and how far each has got. `at` is -1 once the text is none of
+ * ours. */
 typedef struct {
     const uint8_t *data;
     int64_t at;
@@ -119,7 +125,8 @@ typedef struct {
     int64_t room;
 } copying;
 
-/* Return the character that the four hexadecimal digits at `text` stand for; -1 if it isn't written like that. */
+/* Return the character that the four hexadecimal digits at `text` stand for; -1 if it isn't written like
+ * that. */
 static int64_t control_character(const uint8_t *text) {
     int64_t character = 0;
     for (int k = 0; k < 4; k++) {
@@ -177,8 +184,8 @@ static bool copy_set(copying *text) {
     return opening == ',' && text->at == text->end - 1 && text->data[text->at] == '}';
 }
 
-int64_t tm_parse_sets(
-    const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out, int64_t room, tm_interval *bounds) {
+int64_t tm_parse_sets(const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out, int64_t room,
+    tm_interval *bounds) {
     copying text = {.data = data, .out = out, .room = room};
     bounds[0] = (tm_interval){0, 0};
     for (int64_t k = 0; k < count; k++) {
@@ -192,8 +199,8 @@ int64_t tm_parse_sets(
     return text.to;
 }
 
-int64_t tm_tag_texts(
-    const int8_t *kinds, const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out, tm_interval *bounds) {
+int64_t tm_tag_texts(const int8_t *kinds, const uint8_t *data, const int32_t *ends, int64_t count,
+    uint8_t *out, tm_interval *bounds) {
     int64_t to = 0;
     for (int64_t i = 0; i < count; i++) {
         const uint8_t *text = data + ends[i];

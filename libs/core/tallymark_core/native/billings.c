@@ -1,4 +1,5 @@
-/* The billing days of accounts, and their months. `periods/account_months.py` and `periods/anchors.py` have the same rules for Python. */
+/* The billing days of accounts, and their months. `periods/account_months.py` and `periods/anchors.py` have
+ * the same rules for Python. */
 #include "billings.h"
 
 #include "hash_index.h"
@@ -31,7 +32,8 @@ int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end)
 }
 
 void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end) {
-    for (; row < end; row++) unindex_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
+    for (; row < end; row++)
+        unindex_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
 }
 
 /* ---------------------------------------------------------------- the calendar */
@@ -92,7 +94,8 @@ tm_interval local_days(const int64_t *table, int64_t time, bool is_week) {
     int64_t seconds = time / SECOND_NS, day = floor_divide(reading_at(zone, seconds), DAY_S);
     while (day_start(zone, day + 1) <= seconds) day++; /* the clocks were set back across midnight */
     if (is_week) day -= (day + 3) % 7;                 /* day 0 is a Thursday */
-    return (tm_interval){day_start(zone, day) * SECOND_NS, day_start(zone, day + (is_week ? 7 : 1)) * SECOND_NS};
+    return (tm_interval){
+        day_start(zone, day) * SECOND_NS, day_start(zone, day + (is_week ? 7 : 1)) * SECOND_NS};
 }
 
 /* Return the first day of a month, which counts from the year 0. */
@@ -115,10 +118,12 @@ static int64_t day_in(int64_t month, int64_t day) {
 
 /* Return the instant at which the clock first shows a day of a month, and a time of day. */
 static int64_t start_in(zone_table zone, int64_t month, int64_t day, int64_t clock_ns) {
-    return instant_of(shown_from(zone, day_in(month, day) * DAY_S + clock_ns / SECOND_NS), clock_ns % SECOND_NS);
+    return instant_of(
+        shown_from(zone, day_in(month, day) * DAY_S + clock_ns / SECOND_NS), clock_ns % SECOND_NS);
 }
 
-/* Return the period of `length` months from a day and a time of day on that has an instant. Years begin in January. */
+/* Return the period of `length` months from a day and a time of day on that has an instant. Years begin in
+ * January. */
 static tm_interval months_from(zone_table zone, int64_t day, int64_t clock_ns, int64_t length, int64_t time) {
     int64_t month = ((int64_t)1970 * 12 + floor_divide(time, SECOND_NS) / MEAN_MONTH_S + 1) / length * length;
     time = min_i64(time, TIME_END - 1);
@@ -161,8 +166,10 @@ tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t eve
 
 /* ---------------------------------------------------------------- an account's months */
 
-/* Return the row that holds at an instant, of the rows below `end`; -1 if there is none. `next` becomes when the next one begins. */
-static int64_t row_at(const tm_billings *billings, uint64_t account, int64_t time, int64_t end, int64_t *next) {
+/* Return the row that holds at an instant, of the rows below `end`; -1 if there is none. `next` becomes when
+ * the next one begins. */
+static int64_t row_at(
+    const tm_billings *billings, uint64_t account, int64_t time, int64_t end, int64_t *next) {
     int64_t found = -1;
     bool has_later = false;
     index_search search = begin_search(&billings->index, billing_hash(billings, account));
@@ -174,7 +181,8 @@ static int64_t row_at(const tm_billings *billings, uint64_t account, int64_t tim
     *next = TIME_END;
     if (!has_later) return found;
     search = begin_search(&billings->index, billing_hash(billings, account));
-    for (int64_t row; (row = next_match(&search)) >= 0;) /* a record replaces earlier ones that would begin after it */
+    for (int64_t row;
+        (row = next_match(&search)) >= 0;) /* a record replaces earlier ones that would begin after it */
         if (billings->rows[row].account == account && found < row && row < end)
             *next = min_i64(*next, billings->rows[row].from_ns);
     return found;
@@ -182,12 +190,15 @@ static int64_t row_at(const tm_billings *billings, uint64_t account, int64_t tim
 
 static tm_interval month_of_row(const tm_billings *billings, int64_t row, int64_t time) {
     const tm_billing *billing = &billings->rows[row];
-    tm_interval month = cycle_of(billings, billing, time), first = cycle_of(billings, billing, billing->from_ns);
+    tm_interval month = cycle_of(billings, billing, time),
+                first = cycle_of(billings, billing, billing->from_ns);
     int64_t next, before = row_at(billings, billing->account, billing->from_ns - 1, row, &next);
-    /* The hours until the same day begins in another zone, or until a time of day, are no month of their own. */
+    /* The hours until the same day begins in another zone, or until a time of day, are no month of their own.
+     */
     int64_t joined_ns = billing->clock_ns ? DAY_S * SECOND_NS : 0;
     if (before >= 0 && billings->rows[before].day == billing->day) joined_ns = MARGIN_NS;
-    if (before >= 0 && first.end - billing->from_ns < joined_ns && month.start <= first.end && first.end < TIME_END)
+    if (before >= 0 && first.end - billing->from_ns < joined_ns && month.start <= first.end &&
+        first.end < TIME_END)
         return (tm_interval){billing->from_ns, cycle_of(billings, billing, first.end).end};
     return (tm_interval){max_i64(month.start, billing->from_ns), month.end};
 }
@@ -198,7 +209,8 @@ own_month month_at(const tm_billings *billings, uint64_t account, int64_t time) 
     tm_interval *known = &billings->cache[row];
     if (time < known->start || time >= known->end) *known = month_of_row(billings, row, time);
     int64_t set_ns = billings->rows[row].set_ns;
-    return (own_month){{known->start, min_i64(known->end, next)}, true, set_ns < 0 ? billings->upgraded_ns : set_ns};
+    return (own_month){
+        {known->start, min_i64(known->end, next)}, true, set_ns < 0 ? billings->upgraded_ns : set_ns};
 }
 
 const int64_t *zone_at(const tm_billings *billings, uint64_t account, int64_t time) {

@@ -23,7 +23,8 @@ tm_interval local_days(const int64_t *table, int64_t time, bool is_week);
 /* Return the local calendar month that has an instant, or its year. */
 tm_interval local_months(const int64_t *table, int64_t time, bool is_year);
 
-/* Return the window that has an instant, of windows that follow each other from an earlier instant on: `window_of` in Python. */
+/* Return the window that has an instant, of windows that follow each other from an earlier instant on:
+ * `window_of` in Python. */
 tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t every, int64_t time);
 
 /* Whether the fold keeps a cell for a month. */

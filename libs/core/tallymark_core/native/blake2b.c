@@ -32,8 +32,8 @@ static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
         (b) = ROTATE_RIGHT((b) ^ (c), 63); \
     } while (0)
 
-/* A round of section 3.2 with a row of the message schedule. All indexes are constants, so that the twelve rounds
- * become straight-line code over registers: a third faster than a loop that looks the schedule up. */
+/* A round of section 3.2 with a row of the message schedule. All indexes are constants, so that the twelve
+ * rounds become straight-line code over registers: a third faster than a loop that looks the schedule up. */
 #define ROUND(s0, s1, s2, s3, s4, s5, s6, s7, s8, s9, s10, s11, s12, s13, s14, s15) \
     do {                                                                            \
         MIX(v0, v4, v8, v12, m[s0], m[s1]);                                         \

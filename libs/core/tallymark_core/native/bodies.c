@@ -1,4 +1,5 @@
-/* The number of values in the body of an HTTP request, counted before a decoder allocates memory for each of them. */
+/* The number of values in the body of an HTTP request, counted before a decoder allocates memory for each of
+ * them. */
 #include "tallymark_core.h"
 
 enum { WIRE_VARINT = 0, WIRE_FIXED64 = 1, WIRE_LENGTH = 2, WIRE_FIXED32 = 5, DEPTH_MAX = 100 };
@@ -37,7 +38,8 @@ int64_t tm_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t 
         uint64_t wire = tag & 7, field = tag >> 3;
         if (wire == WIRE_FIXED64 || wire == WIRE_FIXED32) {
             size = wire == WIRE_FIXED64 ? 8 : 4;
-        } else if ((wire != WIRE_VARINT && wire != WIRE_LENGTH) || !read_varint(data, &at, ends[depth], &size)) {
+        } else if ((wire != WIRE_VARINT && wire != WIRE_LENGTH) ||
+                   !read_varint(data, &at, ends[depth], &size)) {
             return -1;
         }
         if (wire == WIRE_VARINT) continue;

@@ -1,6 +1,8 @@
-/* The books of a feature: what each account has used in each of its months, and the marks at which it gets alerts.
+/* The books of a feature: what each account has used in each of its months, and the marks at which it gets
+ * alerts.
  *
- * Overage and alerts become postings, which the leader stores as events behind the record that has caused them.
+ * Overage and alerts become postings, which the leader stores as events behind the record that has caused
+ * them.
  */
 #include "ledger.h"
 
@@ -10,7 +12,8 @@ void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
     uint32_t *hint = &ledger->hints->months[(uint64_t)row % CHANGE_HINTS];
     if (IS_KEPT(ledger->month_changes, ledger->counters->month_changes, *hint, offset, row)) return;
     *hint = (uint32_t)ledger->counters->month_changes;
-    ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){offset, row, ledger->months[row]};
+    ledger->month_changes[ledger->counters->month_changes++] =
+        (tm_month_change){offset, row, ledger->months[row]};
 }
 
 int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time) {
@@ -24,8 +27,8 @@ int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int
     const tm_grant *head = &ledger->grants[first];
     uint32_t *link = &annex_of(ledger, first)->book.month;
     int64_t row = ledger->counters->months++, newest = (int64_t)*link - 1;
-    if (newest >= 0 &&
-        ledger->months[newest].period.start > start) { /* the newest month stays first: most events are in it */
+    if (newest >= 0 && ledger->months[newest].period.start >
+                           start) { /* the newest month stays first: most events are in it */
         tm_keep_month(ledger, offset, newest);
         link = &ledger->months[newest].next;
     } else {
@@ -34,13 +37,15 @@ int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int
     ledger->months[row] =
         (tm_month){.account = head->account, .period = {start, end}, .feature = head->feature, .next = *link};
     *link = (uint32_t)(row + 1);
-    ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){.offset = offset, .row = ~row};
+    ledger->month_changes[ledger->counters->month_changes++] =
+        (tm_month_change){.offset = offset, .row = ~row};
     return row;
 }
 
 /* Have the link to a row of a chain name another row, plus one. */
 static void relink_month(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
-    int64_t first = tm_first_grant(ledger, ledger->months[row].account, ledger->months[row].feature), before = -1;
+    int64_t first = tm_first_grant(ledger, ledger->months[row].account, ledger->months[row].feature),
+            before = -1;
     uint32_t *link = &annex_of(ledger, first)->book.month;
     for (; *link != row + 1; link = &ledger->months[before].next) before = (int64_t)*link - 1;
     if (before < 0)
@@ -53,7 +58,8 @@ static void relink_month(const tm_ledger *ledger, int64_t offset, int64_t row, u
 void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
     relink_month(ledger, offset, row, ledger->months[row].next);
     int64_t last = --ledger->counters->months;
-    ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){offset, last, ledger->months[last]};
+    ledger->month_changes[ledger->counters->month_changes++] =
+        (tm_month_change){offset, last, ledger->months[last]};
     if (row == last) return;
     relink_month(ledger, offset, last, (uint32_t)(row + 1));
     tm_keep_month(ledger, offset, row);
@@ -73,7 +79,8 @@ int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first) {
 
 int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months) {
     int64_t count = ledger->counters->months;
-    for (int64_t i = ledger->counters->month_changes - 1; i >= 0 && ledger->month_changes[i].offset >= offset; i--) {
+    for (int64_t i = ledger->counters->month_changes - 1; i >= 0 && ledger->month_changes[i].offset >= offset;
+        i--) {
         const tm_month_change *change = &ledger->month_changes[i];
         if (change->row < 0) {
             count--;
@@ -91,8 +98,8 @@ void tm_post_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, 
     int64_t value, int64_t withheld) {
     int64_t count = ledger->counters->postings, sum, withheld_sum;
     tm_posting *last = &ledger->postings[max_i64(count - 1, 0)];
-    bool is_alike = count > 0 && last->offset == offset && last->kind == POSTING_OVERAGE && last->time == time &&
-                    last->account == account && last->feature == feature;
+    bool is_alike = count > 0 && last->offset == offset && last->kind == POSTING_OVERAGE &&
+                    last->time == time && last->account == account && last->feature == feature;
     if (is_alike && !__builtin_add_overflow(last->value, value, &sum) &&
         !__builtin_add_overflow(last->used, withheld, &withheld_sum)) {
         last->value = sum;
@@ -107,7 +114,8 @@ void tm_post_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, 
         .used = withheld};
 }
 
-static void post_alert(const tm_ledger *ledger, const use *event, const standing *found, uint32_t kind, int64_t mark) {
+static void post_alert(
+    const tm_ledger *ledger, const use *event, const standing *found, uint32_t kind, int64_t mark) {
     ledger->postings[ledger->counters->postings++] = (tm_posting){
         .offset = event->offset,
         .account = event->account,
@@ -137,7 +145,8 @@ static void arm(tm_book *book, const standing *found, uint32_t percent, int64_t 
     if (is_new || left > book->left) book->left_low = max_i64(book->left_low, left);
 }
 
-/* Return the default allowance if it is back in a window that a grant has interrupted since the last review; else NULL. */
+/* Return the default allowance if it is back in a window that a grant has interrupted since the last review;
+ * else NULL. */
 static const tm_grant *returned_default(const tm_ledger *ledger, int64_t first, int64_t now) {
     const tm_grant *own = NULL;
     bool was_replaced = false;

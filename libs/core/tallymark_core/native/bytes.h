@@ -1,6 +1,7 @@
 /* Unaligned little-endian numbers in byte buffers, and hashes that live in memory and in files.
  *
- * Nothing here checks bounds: bytes from a network or a disk are validated before anything is read through them.
+ * Nothing here checks bounds: bytes from a network or a disk are validated before anything is read through
+ * them.
  */
 #ifndef TM_BYTES_H
 #define TM_BYTES_H
@@ -14,7 +15,8 @@
 #endif
 
 #define TM_GOLDEN 0x9E3779B97F4A7C15u
-/* GCC takes a function that only prefetches for one without effect, and drops its calls. The empty assembly is an effect. */
+/* GCC takes a function that only prefetches for one without effect, and drops its calls. The empty assembly
+ * is an effect. */
 #define TM_PREFETCH(address)                 \
     do {                                     \
         __builtin_prefetch((address), 1, 3); \
@@ -119,8 +121,8 @@ typedef struct {
 
 /* BLAKE2b with a 16-byte digest (RFC 7693) of two little-endian words and a text behind them.
  *
- * The keys of event ids have that form (account, metric uid, typed id), and those of texts in sets (0, metric uid,
- * text). Keys are part of the replicated state, so they depend on nothing but their input.
+ * The keys of event ids have that form (account, metric uid, typed id), and those of texts in sets (0, metric
+ * uid, text). Keys are part of the replicated state, so they depend on nothing but their input.
  */
 tm_key blake2b_128(uint64_t first, uint64_t second, const uint8_t *text, int64_t length);
 

@@ -1,6 +1,7 @@
 /* Billing periods and days: the interval that holds an instant.
  *
- * Each metric remembers the last interval it was asked for, because most events fall where the one before did.
+ * Each metric remembers the last interval it was asked for, because most events fall where the one before
+ * did.
  */
 #ifndef TM_CALENDAR_H
 #define TM_CALENDAR_H

@@ -1,8 +1,9 @@
-/* Caps: how much of a feature each account, or each value of a dimension, has used in the running window (ADR 38).
+/* Caps: how much of a feature each account, or each value of a dimension, has used in the running window (ADR
+ * 38).
  *
- * A count belongs to a cap's shape, and not to its amount, so it stays when the amount or the plan changes. Counts are never
- * removed here: a count whose window is over is 0, and `tm_keep_counts` leaves it out. Which caps an account has is Python's
- * business: the functions here stop, and say in the state what they need.
+ * A count belongs to a cap's shape, and not to its amount, so it stays when the amount or the plan changes.
+ * Counts are never removed here: a count whose window is over is 0, and `tm_keep_counts` leaves it out. Which
+ * caps an account has is Python's business: the functions here stop, and say in the state what they need.
  */
 #include <stddef.h>
 
@@ -25,8 +26,8 @@ static cap_text text_at(const tm_caps *caps, uint32_t place) {
 }
 
 static uint64_t count_hash(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
-    uint64_t inner =
-        fold_multiply(((uint64_t)value.kind << 32 | (uint64_t)shape.checksum) ^ shape.lo ^ caps->seed, TM_GOLDEN);
+    uint64_t inner = fold_multiply(
+        ((uint64_t)value.kind << 32 | (uint64_t)shape.checksum) ^ shape.lo ^ caps->seed, TM_GOLDEN);
     uint64_t hash = fold_multiply(account ^ inner, TM_GOLDEN ^ (caps->seed | 1));
     return value.kind ? hash : mix64(hash_bytes(value.bytes, value.length, hash));
 }
@@ -81,7 +82,8 @@ static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm
 static bool has_room_for(const tm_caps *caps, int64_t counts) {
     const tm_cap_state *state = caps->state;
     return state->counts + counts <= caps->counts_room && state->changes + counts <= caps->changes_room &&
-           state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_room && !is_full(&caps->index);
+           state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_room &&
+           !is_full(&caps->index);
 }
 
 void tm_take_back_counts(const tm_caps *caps, int64_t offset) {
@@ -92,8 +94,8 @@ void tm_take_back_counts(const tm_caps *caps, int64_t offset) {
     }
 }
 
-int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows, int64_t count, tm_count *kept,
-    uint8_t *kept_texts) {
+int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows, int64_t count,
+    tm_count *kept, uint8_t *kept_texts) {
     int64_t bytes = 0;
     for (int64_t i = 0; i < count; i++) {
         kept[i] = counts[rows[i]];
@@ -110,7 +112,8 @@ int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64
 int64_t tm_index_counts(const tm_caps *caps, int64_t row) {
     for (; row < caps->state->counts && !is_full(&caps->index); row++) {
         const tm_count *count = &caps->counts[row];
-        index_row(&caps->index, count_hash(caps, count->account, shape_of(count), text_at(caps, count->text)), row);
+        index_row(
+            &caps->index, count_hash(caps, count->account, shape_of(count), text_at(caps, count->text)), row);
     }
     return row;
 }
@@ -135,17 +138,19 @@ bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int6
     tm_count *count = find_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
     if (!count && !has_room_for(caps, 1)) return false;
     if (!count) count = new_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
-    count->tally = (tm_tally){.since_ns = until_ns, .end_ns = TIME_END, .used = caps->state->generation << 32 | rule};
+    count->tally =
+        (tm_tally){.since_ns = until_ns, .end_ns = TIME_END, .used = caps->state->generation << 32 | rule};
     return true;
 }
 
 /* Return the first of an account's rules; NULL if Python has to assign them. */
 static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const use *event) {
-    const tm_count *count =
-        find_count(caps, event->account, (tm_shape){event->feature, 0, 0}, (cap_text){TEXT_ASSIGNED, NULL, 0});
+    const tm_count *count = find_count(
+        caps, event->account, (tm_shape){event->feature, 0, 0}, (cap_text){TEXT_ASSIGNED, NULL, 0});
     if (!count && !has_billing_day(ledger, event->account)) /* every subscriber has one */
         return &caps->rules[caps->common[event->feature]];
-    if (count && count->tally.used >> 32 == caps->state->generation && event->append_ns < count->tally.since_ns)
+    if (count && count->tally.used >> 32 == caps->state->generation &&
+        event->append_ns < count->tally.since_ns)
         return &caps->rules[count->tally.used & 0xFFFFFFFF];
     caps->state->account = event->account;
     caps->state->feature = event->feature;
@@ -165,7 +170,8 @@ static bool is_monthly(const tm_cap *rule) {
 }
 
 /* Return the window that an event would begin. */
-static tm_interval cap_window(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event) {
+static tm_interval cap_window(
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event) {
     int64_t now = event->append_ns;
     if (rule->window == WINDOW_FIRST_USE) return (tm_interval){now, now + rule->length_ns};
     if (rule->window == WINDOW_MONTH) return month_window(ledger, event);
@@ -197,7 +203,8 @@ static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *e
     return rule->window != WINDOW_MONTH || count->tally.since_ns >= month_window(ledger, event).start;
 }
 
-/* Return a rule's count of a value, or NULL. A window that began under rules without digests runs on to its end. */
+/* Return a rule's count of a value, or NULL. A window that began under rules without digests runs on to its
+ * end. */
 static tm_count *count_of(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, cap_text value) {
     tm_count *count = find_count(caps, event->account, rule->shape, value);
@@ -206,9 +213,10 @@ static tm_count *count_of(
     return is_running(ledger, rule, event, former) ? former : count;
 }
 
-/* Return what a count has now. A monthly cap on all usage has at least the month's usage, also that of times without the cap. */
-static tm_tally tally_of(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
+/* Return what a count has now. A monthly cap on all usage has at least the month's usage, also that of times
+ * without the cap. */
+static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    const tm_count *count) {
     bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
     if (is_running(ledger, rule, event, count)) {
         tm_tally tally = count->tally;
@@ -228,7 +236,8 @@ static tm_tally tally_of(
 static bool is_late(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
     int64_t stored_ns, tm_tally tally) {
     if (event->time >= stored_ns - CAP_SLACK_NS) return false;
-    int64_t start = rule->window == WINDOW_FIRST_USE ? tally.since_ns : cap_window(caps, ledger, rule, event).start;
+    int64_t start =
+        rule->window == WINDOW_FIRST_USE ? tally.since_ns : cap_window(caps, ledger, rule, event).start;
     return event->time < start - CAP_SLACK_NS;
 }
 
@@ -262,7 +271,8 @@ static int64_t amount_for(const tm_caps *caps, const tm_cap *rule, cap_text valu
     if (value.kind) return rule->amount;
     for (int64_t low = rule->amounts.start, high = rule->amounts.end; low < high;) {
         int64_t middle = low + (high - low) / 2;
-        cap_text named = rule_text(caps, (tm_interval){caps->amounts[middle].start, caps->amounts[middle].end});
+        cap_text named =
+            rule_text(caps, (tm_interval){caps->amounts[middle].start, caps->amounts[middle].end});
         int64_t order = value.length - named.length;
         if (order == 0) order = memcmp(value.bytes, named.bytes, (size_t)value.length);
         if (order == 0) return caps->amounts[middle].rate;
@@ -294,7 +304,8 @@ static match match_of(const tm_caps *caps, const tm_cap *rule, const described *
     return found;
 }
 
-/* Return how many values an account has begun to count in the running window, and write where that is counted. */
+/* Return how many values an account has begun to count in the running window, and write where that is
+ * counted. */
 static tm_tally values_of(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, tm_count **count) {
     *count = count_of(caps, ledger, rule, event, (cap_text){TEXT_VALUES, NULL, 0});
@@ -303,9 +314,10 @@ static tm_tally values_of(
 
 /* ---------------------------------------------------------------- judging and counting */
 
-/* Return why a cap refuses an event, and write its count; 0 if it doesn't. `event->place` is the overage that the event adds. */
-static int64_t refusal_by(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, match found, tm_tally *tally) {
+/* Return why a cap refuses an event, and write its count; 0 if it doesn't. `event->place` is the overage that
+ * the event adds. */
+static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    match found, tm_tally *tally) {
     int64_t amount = amount_for(caps, rule, found.value);
     if (!found.applies || (rule->is_of_overage && event->place == 0)) return 0;
     if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
@@ -333,8 +345,8 @@ static int64_t left_of(int64_t amount, const tm_cap *rule, const use *event, int
 }
 
 /* Return whether all caps have room. Otherwise the state names the cap that has room again last. */
-static bool has_room_in_all(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
+static bool has_room_in_all(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const use *event, const described *sets) {
     tm_cap_state *state = caps->state;
     for (state->retry_ns = 0; rule->shape.checksum; rule++) {
         tm_tally tally = {0};
@@ -350,7 +362,8 @@ static bool has_room_in_all(
     return state->retry_ns == 0;
 }
 
-/* Add an event to the count of a shape. Return the count, and write what it had; NULL where the event doesn't count. */
+/* Add an event to the count of a shape. Return the count, and write what it had; NULL where the event doesn't
+ * count. */
 static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
     cap_text value, int64_t *before) {
     tm_shape shape = rule->shape;
@@ -377,7 +390,8 @@ static bool add_alert(const tm_caps *caps, const tm_cap *rule, const use *event)
     tm_count *count = find_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
     if (!count) count = new_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
     tm_tally tally = count->tally;
-    if (tally.end_ns <= event->append_ns) tally = (tm_tally){event->append_ns, event->append_ns + CAP_ALERTS_NS, 0};
+    if (tally.end_ns <= event->append_ns)
+        tally = (tm_tally){event->append_ns, event->append_ns + CAP_ALERTS_NS, 0};
     if (tally.used++ >= rule->alerts_max) return false;
     write_count(caps, event->offset, count, tally);
     return true;
@@ -390,16 +404,16 @@ static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const t
         wide mark = (wide)amount * rule->percents[k];
         if ((wide)before * 100 >= mark || (wide)count->tally.used * 100 < mark) continue;
         if (rule->alerts_max && !add_alert(caps, rule, event)) return;
-        int64_t start =
-            rule->window == WINDOW_FIRST_USE ? count->tally.since_ns : cap_window(caps, ledger, rule, event).start;
+        int64_t start = rule->window == WINDOW_FIRST_USE ? count->tally.since_ns
+                                                         : cap_window(caps, ledger, rule, event).start;
         caps->crossings[caps->state->crossings++] = (tm_crossing){rule - caps->rules, count - caps->counts,
             event->feature, rule->percents[k], count->tally.used, amount, {start, count->tally.end_ns}};
     }
 }
 
 /* Count an event. Rules of one shape follow each other, and share their counts. */
-static void count_event(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
+static void count_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    const described *sets) {
     const tm_count *count = NULL;
     int64_t before = 0;
     for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
@@ -417,7 +431,8 @@ static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *
     *rules = rules_of(caps, ledger, event);
     if (!*rules) return CAPS_NEED_RULES;
     int64_t count = 0, alerts = 0;
-    for (; (*rules)[count].shape.checksum; count++) alerts += (*rules)[count].alerts_max ? FEATURE_MARKS_MAX : 0;
+    for (; (*rules)[count].shape.checksum; count++)
+        alerts += (*rules)[count].alerts_max ? FEATURE_MARKS_MAX : 0;
     bool has_room = has_room_for(caps, 2 * count + alerts) &&
                     caps->state->crossings + count * FEATURE_MARKS_MAX <= caps->crossings_room;
     return has_room ? 0 : CAPS_NEED_ROOM;
@@ -427,8 +442,8 @@ int64_t tm_judge_caps(
     const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
-    use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost, request.over,
-        0, false, NULL};
+    use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost,
+        request.over, 0, false, NULL};
     const tm_cap *rules;
     int64_t need = prepare(caps, ledger, &event, &rules);
     if (need) return need;
@@ -438,9 +453,9 @@ int64_t tm_judge_caps(
     return 0;
 }
 
-int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
-    int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const uint8_t *others, int64_t length,
-    const tm_ledger *ledger, const tm_caps *caps) {
+int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
+    const uint8_t *others, int64_t length, const tm_ledger *ledger, const tm_caps *caps) {
     for (int64_t i = first; i < last; i++) {
         use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
@@ -480,8 +495,8 @@ bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t fir
     return true;
 }
 
-void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account, int64_t feature,
-    int64_t now, int64_t *found) {
+void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account,
+    int64_t feature, int64_t now, int64_t *found) {
     use event = {.append_ns = now, .account = account, .feature = feature};
     const tm_cap *own = &caps->rules[rule];
     const tm_count *count = count_of(caps, ledger, own, &event, (cap_text){TEXT_SHARED, NULL, 0});

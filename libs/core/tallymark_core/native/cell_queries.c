@@ -4,20 +4,22 @@
 #include "levels.h"
 #include "units.h"
 
-bool tm_running_total(
-    const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time, int64_t *found) {
+bool tm_running_total(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+    int64_t time, int64_t *found) {
     tm_interval period = period_of(schemas, metric, time);
     *found++ = period.start;
     *found++ = period.end;
     int64_t key = cell_key(metric, PERIOD);
-    int64_t row = find_cell(fold, cell_hash(account, period.start, key, fold->seed), account, period.start, key);
+    int64_t row =
+        find_cell(fold, cell_hash(account, period.start, key, fold->seed), account, period.start, key);
     if (row < 0) return false;
     const tm_cell *cell = &fold->cells[row];
     memcpy(found, &cell->count, sizeof *cell - offsetof(tm_cell, count));
     return true;
 }
 
-/* Return an account's period cell, in memory or in a file; NULL if there is none, or if `is_damaged` is set. */
+/* Return an account's period cell, in memory or in a file; NULL if there is none, or if `is_damaged` is set.
+ */
 static const tm_cell *period_cell(
     const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, bool *is_damaged) {
     int64_t key = cell_key(metric, PERIOD);
@@ -36,17 +38,19 @@ int64_t tm_period_cell(const tm_fold *fold, int64_t metric, uint64_t account, in
     return is_damaged ? -1 : cell != NULL;
 }
 
-bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time,
-    bool carries_over, int64_t *found) {
+bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+    int64_t time, bool carries_over, int64_t *found) {
     const tm_calendar *calendar = &schemas->metrics[metric].period;
     tm_interval period = find_interval(calendar, schemas->bounds, time);
     bool is_damaged = false;
     wide amount = 0;
     int64_t count = 0;
     int64_t from = fold->counters->changes_from, until = carries_over ? period.start : 0, sign = 1;
-    if (has_levels(fold, &schemas->metrics[metric]) && from < until) { /* all changes, less those from this period on */
+    if (has_levels(fold, &schemas->metrics[metric]) &&
+        from < until) { /* all changes, less those from this period on */
         int64_t key = cell_key(metric, PERIOD);
-        int64_t row = find_cell(fold, cell_hash(account, LEVEL_START, key, fold->seed), account, LEVEL_START, key);
+        int64_t row =
+            find_cell(fold, cell_hash(account, LEVEL_START, key, fold->seed), account, LEVEL_START, key);
         tm_cell level = row < 0 ? (tm_cell){0} : fold->cells[row];
         amount = to_wide((tm_total){level.lo, level.hi});
         count = level.count;
@@ -91,7 +95,8 @@ static void merge_cell(tm_merged *merged, const tm_cell *cell, bool are_changes,
     merged->last_offset = cell->last_offset;
 }
 
-static bool is_same_group(const tm_combination *a, const tm_combination *b, const int64_t *dimensions, int64_t count) {
+static bool is_same_group(
+    const tm_combination *a, const tm_combination *b, const int64_t *dimensions, int64_t count) {
     for (int64_t d = 0; d < count; d++)
         if (a->codes[dimensions[d]] != b->codes[dimensions[d]]) return false;
     return true;
@@ -115,7 +120,8 @@ typedef struct {
 
 static void add_to_group(merging *m, const tm_cell *cell) {
     const tm_combination *combination = &m->dimensions->combinations[cell->combination];
-    if (m->count > m->room || cell->count == 0 || !is_selected(combination, m->choices, m->choice_count)) return;
+    if (m->count > m->room || cell->count == 0 || !is_selected(combination, m->choices, m->choice_count))
+        return;
     int64_t day = m->per_day ? cell->start : 0, mask = 2 * m->room - 1;
     uint64_t hash = mix64((uint64_t)day);
     for (int64_t d = 0; d < m->by_count; d++)
@@ -166,16 +172,18 @@ static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, 
     return true;
 }
 
-int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions, uint64_t account,
-    int64_t metric, int64_t first, int64_t end, const tm_choice *choices, int64_t choice_count, const int64_t *by,
-    int64_t by_count, bool per_day, int64_t *groups, tm_merged *merged, int64_t room) {
+int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
+    uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_choice *choices,
+    int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
+    tm_merged *merged, int64_t room) {
     merging m = {dimensions, choices, choice_count, by, by_count, per_day,
         is_over_time(schemas->metrics[metric].aggregation), order_of(fold), groups, merged, room, 0};
     memset(groups, 0xFF, 2 * (size_t)room * sizeof *groups);
     if (first == LEVEL_START) add_day(&m, fold, schemas, (tm_unit_name){metric << 1, account, LEVEL_START});
     for (int64_t day = first; day < end && m.count <= room; day = day_of(schemas, metric, day).end) {
         tm_unit_name unit = {metric << 1, account, day};
-        if (!add_day(&m, fold, schemas, unit) && fold->file_count > 0 && !add_filed_day(&m, fold, unit)) return -1;
+        if (!add_day(&m, fold, schemas, unit) && fold->file_count > 0 && !add_filed_day(&m, fold, unit))
+            return -1;
     }
     return m.count;
 }
@@ -194,10 +202,12 @@ int64_t tm_rank_period(
     int64_t key = cell_key(metric, PERIOD), n = 0;
     /* The heap's root ranks last, so most cells cost one comparison. */
     for (int64_t row = 0; row < fold->counters->cells; row++) {
-        if (fold->cells[row].key != key || fold->cells[row].start != start || fold->cells[row].count == 0) continue;
+        if (fold->cells[row].key != key || fold->cells[row].start != start || fold->cells[row].count == 0)
+            continue;
         int64_t at = 0;
         if (n < room) {
-            for (at = n++; at > 0 && ranks_before(fold, heap[(at - 1) >> 1], row, rank_by); at = (at - 1) >> 1)
+            for (at = n++; at > 0 && ranks_before(fold, heap[(at - 1) >> 1], row, rank_by);
+                at = (at - 1) >> 1)
                 heap[at] = heap[(at - 1) >> 1];
             heap[at] = row;
         } else if (n > 0 && ranks_before(fold, row, heap[0], rank_by)) {
@@ -227,7 +237,8 @@ int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const i
                          schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
         if (cell->start == LEVEL_START) {
             if (!is_recent && cell->lo == 0 && cell->hi == 0) continue;
-        } else if (cell->start >= end || (!is_recent && !is_over_time(schemas->metrics[cell->metric].aggregation))) {
+        } else if (cell->start >= end ||
+                   (!is_recent && !is_over_time(schemas->metrics[cell->metric].aggregation))) {
             continue;
         }
         if (n < room) found[n] = cell->account;
@@ -236,7 +247,8 @@ int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const i
     return n;
 }
 
-int64_t tm_scan_periods(const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t room) {
+int64_t tm_scan_periods(
+    const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t room) {
     int64_t key = cell_key(metric, PERIOD), n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
@@ -252,7 +264,8 @@ int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, in
     int64_t n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
-        if (cell->metric != metric || cell->combination == PERIOD || cell->start < first || cell->start >= end)
+        if (cell->metric != metric || cell->combination == PERIOD || cell->start < first ||
+            cell->start >= end)
             continue;
         if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW)) {
             if (n < room) found[n] = -1 - row;

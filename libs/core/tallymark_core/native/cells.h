@@ -10,7 +10,8 @@ static inline int64_t cell_key(int64_t metric, uint32_t combination) {
     return (int64_t)((uint64_t)combination << 32 | (uint32_t)metric);
 }
 
-/* The hash of a cell's start and key, which many accounts share. The seed keeps callers from choosing collisions. */
+/* The hash of a cell's start and key, which many accounts share. The seed keeps callers from choosing
+ * collisions. */
 static inline uint64_t start_hash(int64_t start, int64_t key, uint64_t seed) {
     return fold_multiply((uint64_t)start ^ seed, (uint64_t)key ^ TM_GOLDEN);
 }
@@ -28,7 +29,8 @@ static inline bool is_cell(const tm_cell *cell, uint64_t account, int64_t start,
 }
 
 /* Return the row of a cell, -1 if there is none in memory. */
-static inline int64_t find_cell(const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
+static inline int64_t find_cell(
+    const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
     index_search search = begin_search(&fold->cell_index, hash);
     int64_t row;
     do row = next_match(&search);
@@ -36,21 +38,24 @@ static inline int64_t find_cell(const tm_fold *fold, uint64_t hash, uint64_t acc
     return row;
 }
 
-/* Return the row of the head of a day's chain, -1 if there is none. `hash` is that of the combination HEAD_KEY. */
-static inline int64_t find_head(const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t metric) {
+/* Return the row of the head of a day's chain, -1 if there is none. `hash` is that of the combination
+ * HEAD_KEY. */
+static inline int64_t find_head(
+    const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t metric) {
     index_search search = begin_search(&fold->cell_index, hash);
     for (;;) {
         int64_t row = next_match(&search);
         if (row < 0) return row;
         /* Other cells of the same day, and the period's cell, may lie here under the same tag. */
         const tm_cell *cell = &fold->cells[row];
-        if (cell->account == account && cell->start == start && cell->metric == metric && cell->combination != PERIOD &&
-            (cell->aux & CELL_HEAD))
+        if (cell->account == account && cell->start == start && cell->metric == metric &&
+            cell->combination != PERIOD && (cell->aux & CELL_HEAD))
             return row;
     }
 }
 
-/* Return the first row whose tag matches, most probably the cell, and ask for its memory; -1 if there is none. */
+/* Return the first row whose tag matches, most probably the cell, and ask for its memory; -1 if there is
+ * none. */
 static inline int64_t guess_cell(const tm_fold *fold, uint64_t hash) {
     index_search search = begin_search(&fold->cell_index, hash);
     int64_t row = next_match(&search);
@@ -109,7 +114,8 @@ static inline int64_t new_cell_row(const tm_fold *fold) {
 }
 
 /* Make a cell, and return its row. The index has room. */
-static inline int64_t new_cell(const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
+static inline int64_t new_cell(
+    const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
     int64_t row = new_cell_row(fold);
     tm_cell *cell = &fold->cells[row];
     cell->account = account;
@@ -119,7 +125,8 @@ static inline int64_t new_cell(const tm_fold *fold, uint64_t hash, uint64_t acco
     return row;
 }
 
-/* Put a new cell of a combination into the chain of its day. Without a head (-1), the cell becomes the head. */
+/* Put a new cell of a combination into the chain of its day. Without a head (-1), the cell becomes the head.
+ */
 static inline void join_chain(const tm_fold *fold, int64_t head, int64_t row) {
     tm_cell *cell = &fold->cells[row];
     if (head < 0) {

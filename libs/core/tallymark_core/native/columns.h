@@ -39,7 +39,8 @@ static inline int64_t sent_time_of(const uint8_t *data, const tm_columns *column
 }
 
 /* The event's time; the append time if it was sent without one. */
-static inline int64_t time_of(const uint8_t *data, const tm_columns *columns, int64_t event, int64_t append_ns) {
+static inline int64_t time_of(
+    const uint8_t *data, const tm_columns *columns, int64_t event, int64_t append_ns) {
     int64_t time = sent_time_of(data, columns, event);
     return time == TIME_ABSENT ? append_ns : time;
 }
@@ -99,7 +100,8 @@ static inline span text_of(const uint8_t *data, const tm_columns *columns, int64
 }
 
 /* An event's value in a set, as 128 bits: its number, or for a text its key. */
-static inline tm_key unique_value(const uint8_t *data, const tm_columns *columns, int64_t event, uint64_t uid) {
+static inline tm_key unique_value(
+    const uint8_t *data, const tm_columns *columns, int64_t event, uint64_t uid) {
     span text = text_of(data, columns, event);
     if (text.end == text.start) return (tm_key){(uint64_t)value_of(data, columns, event), 0};
     if (data[text.start] == TAG_U64) return (tm_key){get_u64(data + text.start + 1), 0};

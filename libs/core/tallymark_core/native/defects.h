@@ -1,7 +1,8 @@
-/* Deliberate defects, for tests of the tests: each breaks a rule of the core, and the simulator has to notice.
+/* Deliberate defects, for tests of the tests: each breaks a rule of the core, and the simulator has to
+ * notice.
  *
- * A build with TM_HAS_DEFECTS has a variable that switches one of them on. All other builds have neither defects nor code for
- * them.
+ * A build with TM_HAS_DEFECTS has a variable that switches one of them on. All other builds have neither
+ * defects nor code for them.
  */
 #ifndef TM_DEFECTS_H
 #define TM_DEFECTS_H

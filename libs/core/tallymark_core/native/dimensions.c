@@ -40,20 +40,22 @@ static int64_t intern_value(
     return row;
 }
 
-static int64_t find_combination(const tm_dimensions *dimensions, int64_t metric, const int32_t *codes, uint64_t hash) {
+static int64_t find_combination(
+    const tm_dimensions *dimensions, int64_t metric, const int32_t *codes, uint64_t hash) {
     index_search search = begin_search(&dimensions->combination_index, hash);
     for (;;) {
         int64_t row = next_match(&search);
         if (row < 0) return -1;
         const tm_combination *combination = &dimensions->combinations[row];
-        if (combination->metric == metric && memcmp(combination->codes, codes, sizeof combination->codes) == 0)
+        if (combination->metric == metric &&
+            memcmp(combination->codes, codes, sizeof combination->codes) == 0)
             return row;
     }
 }
 
 /* Return a value's code; -1 if the value has no number yet, and none is given without `intern`. */
-static int64_t code_of(
-    const tm_dimensions *dimensions, int64_t owner, const uint8_t *text, int64_t length, int64_t offset, bool intern) {
+static int64_t code_of(const tm_dimensions *dimensions, int64_t owner, const uint8_t *text, int64_t length,
+    int64_t offset, bool intern) {
     bool takes_any = dimensions->dimensions[owner].any != 0;
     if (takes_any && intern) return CODE_VALUES + intern_value(dimensions, text, length, owner, 0);
     uint64_t hash = value_hash(text, length, owner, dimensions->seed);
@@ -62,8 +64,8 @@ static int64_t code_of(
     return takes_any ? -1 : CODE_OTHER;
 }
 
-int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *data,
-    span set, int64_t offset, bool intern) {
+int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width,
+    const uint8_t *data, span set, int64_t offset, bool intern) {
     int32_t codes[DIMENSIONS_MAX] = {CODE_MISSING};
     bool is_known = true;
     for (int64_t position = set.start; position < set.end;) {
@@ -74,7 +76,8 @@ int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int
             int64_t owner = metric * DIMENSIONS_MAX + d;
             const tm_dimension *dimension = &dimensions->dimensions[owner];
             if (dimension->key_end - dimension->key_start != key_length) continue;
-            if (!equal_bytes(dimensions->pool + dimension->key_start, data + found.key.start, key_length)) continue;
+            if (!equal_bytes(dimensions->pool + dimension->key_start, data + found.key.start, key_length))
+                continue;
             int64_t length = found.value.end - found.value.start;
             int64_t code = code_of(dimensions, owner, data + found.value.start, length, offset, intern);
             if (code >= 0)
@@ -99,8 +102,8 @@ int64_t tm_find_value(const tm_dimensions *dimensions, const uint8_t *text, int6
     return find_value(dimensions, text, length, owner, value_hash(text, length, owner, dimensions->seed));
 }
 
-int64_t tm_find_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *set,
-    int64_t length, int64_t offset) {
+int64_t tm_find_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width,
+    const uint8_t *set, int64_t length, int64_t offset) {
     return resolve_combination(dimensions, metric, width, set, (span){0, length}, offset, false);
 }
 
@@ -128,7 +131,8 @@ int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row) {
     return row;
 }
 
-void tm_mask_combinations(
-    const tm_combination *combinations, const tm_choice *choices, int64_t choice_count, bool *mask, int64_t count) {
-    for (int64_t row = 0; row < count; row++) mask[row] = is_selected(&combinations[row], choices, choice_count);
+void tm_mask_combinations(const tm_combination *combinations, const tm_choice *choices, int64_t choice_count,
+    bool *mask, int64_t count) {
+    for (int64_t row = 0; row < count; row++)
+        mask[row] = is_selected(&combinations[row], choices, choice_count);
 }

@@ -1,10 +1,11 @@
 /* The events of metrics that draw on a feature use their accounts' grants up.
  *
- * Without books, an event draws on the grants that are in force when it is appended. With books it draws on those of its own
- * time, and the account's month gets its cost. Windows follow the calendar, which Python knows: the functions here stop, and
- * say in the counters what they need.
+ * Without books, an event draws on the grants that are in force when it is appended. With books it draws on
+ * those of its own time, and the account's month gets its cost. Windows follow the calendar, which Python
+ * knows: the functions here stop, and say in the counters what they need.
  *
- * From rules 12 on, only an event of the running interval draws for good. Any other event makes a recount due (ADR 35).
+ * From rules 12 on, only an event of the running interval draws for good. Any other event makes a recount due
+ * (ADR 35).
  */
 #include "grants.h"
 #include "usage_index.h"
@@ -77,8 +78,8 @@ void tm_left(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t
     room[3] = found.overage_max >= ENDLESS ? UNLIMITED : clamped(found.overage_max);
 }
 
-void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count, int64_t now,
-    int64_t *rooms) {
+void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count,
+    int64_t now, int64_t *rooms) {
     for (int64_t i = 0; i < count; i++)
         if (features[i] >= 0) tm_left(ledger, accounts[i], features[i], now, &rooms[4 * i]);
 }
@@ -101,10 +102,13 @@ static bool needs_window(const tm_ledger *ledger, int64_t row) {
 
 static bool has_room(const tm_ledger *ledger, int64_t length) {
     const tm_ledger_counters *counters = ledger->counters;
-    /* Each grant changes once. Some change once more: for a new row, window, month or usage row, for overage, and for two reviews. */
-    return counters->changes + length + 10 <= ledger->changes_room && counters->grants < ledger->grants_room &&
-           !is_full(&ledger->index) && counters->months < ledger->months_room &&
-           counters->month_changes + 3 <= ledger->month_changes_room && counters->usages < ledger->usages_room &&
+    /* Each grant changes once. Some change once more: for a new row, window, month or usage row, for overage,
+     * and for two reviews. */
+    return counters->changes + length + 10 <= ledger->changes_room &&
+           counters->grants < ledger->grants_room && !is_full(&ledger->index) &&
+           counters->months < ledger->months_room &&
+           counters->month_changes + 3 <= ledger->month_changes_room &&
+           counters->usages < ledger->usages_room &&
            counters->usage_changes + 2 <= ledger->usage_changes_room &&
            counters->postings + 1 + 4 * (int64_t)FEATURE_MARKS_MAX <= ledger->postings_room;
 }
@@ -117,7 +121,8 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
     if (feature->has_books) {
         tm_annex *annex = annex_of(ledger, row);
         bool is_same_rule = own->terms == 0 || own->terms == feature->rule;
-        bool is_next = is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
+        bool is_next =
+            is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
         annex->past = is_next ? own->present : (tm_use){0};
         annex->past_ns = is_next ? own->window_end - own->window_start : is_same_rule ? feature->past_ns : 0;
         annex->past_amount = is_next && own->terms ? own->amount : feature->amount;
@@ -129,12 +134,13 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
     own->present = (tm_use){0};
 }
 
-/* Find an account's grants, each in its last window that has begun. Return false if the event has to wait: for room, or a window. */
+/* Find an account's grants, each in its last window that has begun. Return false if the event has to wait:
+ * for room, or a window. */
 static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) {
     const tm_feature *feature = &ledger->features[event->feature];
     int64_t now = event->append_ns, own = -1, length = 0;
-    *found = (chain){
-        tm_first_grant(ledger, event->account, event->feature), -1, feature->has_books ? event->time : now, false};
+    *found = (chain){tm_first_grant(ledger, event->account, event->feature), -1,
+        feature->has_books ? event->time : now, false};
     bool was_replaced = false, is_replaced = false;
     for (int64_t row = found->first; row >= 0; row = next_grant(ledger, row), length++) {
         const tm_grant *grant = &ledger->grants[row];
@@ -166,7 +172,8 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
 typedef struct {
     int64_t row;    /* -1: there is no such grant */
     tm_use *window; /* NULL: the window isn't remembered */
-    int64_t amount; /* with tranches, the usage at which the first tranche that has something left is used up */
+    int64_t
+        amount; /* with tranches, the usage at which the first tranche that has something left is used up */
     int64_t end;
     int64_t expires; /* of that tranche */
     int64_t seniority;
@@ -193,15 +200,16 @@ static inline bool is_in_tranches(const tm_ledger *ledger, int64_t row) {
     return ledger->grants[row].every & EVERY_PLAN && ledger->grants[row].window_start >= ledger->tranches_ns;
 }
 
-/* Have an event of the running interval draw by tranches, if it has several grants. Return false if some lack. */
+/* Have an event of the running interval draw by tranches, if it has several grants. Return false if some
+ * lack. */
 static bool find_tranches(const tm_ledger *ledger, const use *event, chain *grants) {
     int64_t count = 0;
     bool lacks_tranches = false;
     for (int64_t row = grants->first; row >= 0; row = next_grant(ledger, row)) {
         if (!applies(&ledger->grants[row], row, *grants)) continue;
         count++;
-        lacks_tranches |=
-            is_in_tranches(ledger, row) && (row >= ledger->tranche_start_count || !ledger->tranche_starts[row]);
+        lacks_tranches |= is_in_tranches(ledger, row) &&
+                          (row >= ledger->tranche_start_count || !ledger->tranche_starts[row]);
     }
     grants->has_tranches = count > 1;
     if (!grants->has_tranches || !lacks_tranches) return true;
@@ -232,7 +240,8 @@ static bool is_before(const tm_ledger *ledger, source one, source other) {
     return one.expires != other.expires ? one.expires < other.expires : ranks_before(ledger, one, other);
 }
 
-/* With books, overage stays with a recurring grant rather than another, and then with a soft one: so it ends with the plan's window. */
+/* With books, overage stays with a recurring grant rather than another, and then with a soft one: so it ends
+ * with the plan's window. */
 static bool keeps_overage_before(const tm_ledger *ledger, source one, source other) {
     if (other.row < 0) return true;
     const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
@@ -244,10 +253,12 @@ static bool keeps_overage_before(const tm_ledger *ledger, source one, source oth
     return ranks_before(ledger, one, other);
 }
 
-/* Use up grants, the first one first, and return the rest of a cost. `month` gets the prepaid part, unless it is NULL. */
+/* Use up grants, the first one first, and return the rest of a cost. `month` gets the prepaid part, unless it
+ * is NULL. */
 static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide cost, tm_month *month) {
     while (cost > 0) {
-        source next = {.row = -1}, keeper = {.row = -1}; /* the first grant that has something left; that of overage */
+        source next = {.row = -1},
+               keeper = {.row = -1}; /* the first grant that has something left; that of overage */
         for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
             if (!applies(&ledger->grants[row], row, grants)) continue;
             source one = source_of(ledger, row, event->time);
@@ -300,8 +311,8 @@ static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) 
 /* Return when a grant of a chain, a window or the default allowance changed last. */
 static int64_t last_change(const tm_ledger *ledger, const use *event, chain grants) {
     int64_t now = event->append_ns;
-    int64_t found =
-        max_i64(ledger->features[event->feature].changed_ns, annex_of(ledger, grants.first)->history.changed_ns);
+    int64_t found = max_i64(
+        ledger->features[event->feature].changed_ns, annex_of(ledger, grants.first)->history.changed_ns);
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         if (is_default(grant) ? row != grants.own : now < grant->starts_ns) continue;
@@ -321,7 +332,8 @@ static bool is_payable(const tm_ledger *ledger, chain grants) {
     return false;
 }
 
-/* Draw for an event of a feature that is recounted. Return false if the event has to wait, as for `find_chain`. */
+/* Draw for an event of a feature that is recounted. Return false if the event has to wait, as for
+ * `find_chain`. */
 static bool draw_recounted(const tm_ledger *ledger, const use *event, chain grants) {
     int64_t since = last_change(ledger, event, grants), month_row = -1;
     if (event->source == 0 && event->time >= since) {
@@ -333,8 +345,8 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
     bool is_running = month_row >= 0 && event->time >= since;
     bool is_stale = annex_of(ledger, grants.first)->history.is_stale;
     if (is_running && !is_stale && !find_tranches(ledger, event, &grants)) return false;
-    int64_t row =
-        is_running ? running_usage(ledger, event, grants.first, since) : usage_of(ledger, event, grants.first);
+    int64_t row = is_running ? running_usage(ledger, event, grants.first, since)
+                             : usage_of(ledger, event, grants.first);
     if (row < 0) return false;
     note_amount(ledger, event, grants.own);
     bool has_marks = ledger->features[event->feature].marks != 0;
@@ -357,7 +369,8 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         int64_t withheld = event->time >= ledger->features[event->feature].withholds_ns ? hard : 0;
         month->hard = clamped((wide)month->hard + hard);
         if (withheld) ledger->usages[row].is_withheld = 1;
-        tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, withheld);
+        tm_post_overage(
+            ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, withheld);
     }
     if (has_marks) review_book(ledger, event, grants.first, false);
     return true;
@@ -387,18 +400,19 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     if (over) note_if_bare(ledger, event, grants, month);
     add_to(&month->included, event->cost - over);
     add_to(&month->over, over);
-    if (over) tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
+    if (over)
+        tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
     if (feature->marks) review_book(ledger, event, grants.first, false);
     return true;
 }
 
-bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time, int64_t place,
-    int64_t offset, int64_t append_ns) {
+bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time,
+    int64_t place, int64_t offset, int64_t append_ns) {
     return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place, 0, false, NULL});
 }
 
-bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost, int64_t time,
-    int64_t offset, int64_t append_ns) {
+bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost,
+    int64_t time, int64_t offset, int64_t append_ns) {
     use event = {offset, append_ns, time, account, feature, cost, offset, source, false, NULL};
     chain grants;
     if (!find_chain(ledger, &event, &grants)) return false;
@@ -409,8 +423,8 @@ bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int
     return true;
 }
 
-bool tm_find_changes(
-    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset, int64_t append_ns, int64_t *instants) {
+bool tm_find_changes(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset,
+    int64_t append_ns, int64_t *instants) {
     use event = {offset, append_ns, append_ns, account, feature, 0, offset, 0, false, NULL};
     chain grants;
     if (!find_chain(ledger, &event, &grants)) return false;
@@ -423,18 +437,20 @@ bool tm_find_changes(
 int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now) {
     int64_t first = tm_first_grant(ledger, account, feature);
     if (first < 0) return 0;
-    int64_t found = max_i64(ledger->features[feature].changed_ns, annex_of(ledger, first)->history.changed_ns);
+    int64_t found =
+        max_i64(ledger->features[feature].changed_ns, annex_of(ledger, first)->history.changed_ns);
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
-        int64_t instants[] = {grant->starts_ns, grant->expires_ns, grant->window_start, renewal_of(ledger, grant)};
+        int64_t instants[] = {
+            grant->starts_ns, grant->expires_ns, grant->window_start, renewal_of(ledger, grant)};
         for (size_t k = 0; k < sizeof instants / sizeof *instants; k++)
             if (instants[k] <= now) found = max_i64(found, instants[k]);
     }
     return found;
 }
 
-int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last, int64_t feature,
-    int64_t offset, int64_t append_ns, bool arms) {
+int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
+    int64_t feature, int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {
         use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset, 0, false, NULL};
         chain grants;
@@ -448,7 +464,8 @@ int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64
 /* ---------------------------------------------------------------- what events cost */
 
 /* Compare a text of a payload with a text of the ledger, in the order of prices. */
-static int compare_texts(const uint8_t *data, span text, const tm_ledger *ledger, int64_t start, int64_t end) {
+static int compare_texts(
+    const uint8_t *data, span text, const tm_ledger *ledger, int64_t start, int64_t end) {
     int64_t length = text.end - text.start;
     if (length != end - start) return length < end - start ? -1 : 1;
     return length ? memcmp(data + text.start, ledger->texts + start, (size_t)length) : 0;
@@ -468,8 +485,8 @@ int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, cons
     return rule->rate;
 }
 
-static int64_t rate_of(
-    const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule, const tm_ledger *ledger) {
+static int64_t rate_of(const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule,
+    const tm_ledger *ledger) {
     if (rule->first_price == rule->end_price) return rule->rate;
     span set = property_set_of(data, columns, properties_of(data, columns, event));
     for (int64_t position = set.start; position < set.end;) {
@@ -481,8 +498,8 @@ static int64_t rate_of(
     return rule->rate;
 }
 
-bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset, int64_t append_ns,
-    const int64_t *slots, const tm_ledger *ledger, use *event) {
+bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
+    int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, use *event) {
     const tm_draw *newest = &ledger->draws[slots[metric_of(data, columns, position)]], *rule = newest;
     int64_t time = time_of(data, columns, position, append_ns);
     while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
@@ -502,14 +519,16 @@ bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, in
     return true;
 }
 
-int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
-    int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature, const tm_ledger *ledger) {
+int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t first, int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature,
+    const tm_ledger *ledger) {
     int64_t cost = 0;
     for (int64_t i = first; i < last; i++) {
         use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, 0, append_ns, slots, ledger, &event)) continue;
-        if (event.account == account && event.feature == feature && event.cost > 0) cost = clamped(cost + event.cost);
+        if (event.account == account && event.feature == feature && event.cost > 0)
+            cost = clamped(cost + event.cost);
     }
     return cost;
 }

@@ -1,6 +1,7 @@
 /* An account's recent pace, and when its grants run out at that pace (ADR 57).
  *
- * `tm_estimate` is the rule, together with `run_out.c`. The other functions gather its arguments from day cells and from the ledger.
+ * `tm_estimate` is the rule, together with `run_out.c`. The other functions gather its arguments from day
+ * cells and from the ledger.
  */
 #include "calendar.h"
 #include "run_out.h"
@@ -52,7 +53,8 @@ static tm_interval idle_days(const int64_t *costs, int64_t day) {
     return run;
 }
 
-/* Return whether a limit refuses the account: nothing is left, or a take was refused with less than a day's usage left. */
+/* Return whether a limit refuses the account: nothing is left, or a take was refused with less than a day's
+ * usage left. */
 static bool is_stopped(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
     if (!all.began_ns || all.left >= ENDLESS || all.overage_room >= ENDLESS) return false;
     int64_t last = idle_days(recent->costs, 0).end;
@@ -64,7 +66,8 @@ static bool is_stopped(const tm_recent_costs *recent, summary all, int64_t refus
 static tm_interval earlier_stop(const tm_recent_costs *recent, summary all, int64_t refused_ns) {
     int64_t day_before = (max_i64(recent->today_ns - all.began_ns, 0) + ONE_DAY_NS - 1) / ONE_DAY_NS;
     tm_interval run = idle_days(recent->costs, day_before);
-    bool has_resumed = run.start > 0, was_refused = refused_ns >= recent->today_ns - (run.end + 1) * ONE_DAY_NS;
+    bool has_resumed = run.start > 0,
+         was_refused = refused_ns >= recent->today_ns - (run.end + 1) * ONE_DAY_NS;
     bool was_stopped = was_refused || (all.was_used_up && all.overage_room < ENDLESS);
     return has_resumed && was_stopped && run.end - run.start >= BREAK_DAYS_MIN ? run : (tm_interval){0, 0};
 }
@@ -90,19 +93,21 @@ static void find_pace(const tm_recent_costs *recent, tm_interval stopped, tm_for
     found->cost = clamped(cost);
 }
 
-void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count, int64_t refused_ns, int64_t now,
-    int64_t month_end_ns, tm_forecast *found) {
+void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count, int64_t refused_ns,
+    int64_t now, int64_t month_end_ns, tm_forecast *found) {
     summary all = summary_of(balances, count, now);
     bool has_stopped = is_stopped(recent, all, refused_ns);
     *found = (tm_forecast){.has_run_out = has_stopped || (all.began_ns && all.left == 0)};
-    find_pace(recent, has_stopped ? idle_days(recent->costs, 0) : earlier_stop(recent, all, refused_ns), found);
+    find_pace(
+        recent, has_stopped ? idle_days(recent->costs, 0) : earlier_stop(recent, all, refused_ns), found);
     if (!found->cost) return;
     for (tm_balance *one = balances; has_stopped && one < balances + count; one++) {
         if (!is_usable(one, now, all.is_replaced)) continue;
         one->left = 0; /* the remainder is too small for the account's takes */
         one->overage = one->overage_max;
     }
-    draw_pace(balances, count, now, month_end_ns, !found->has_run_out && all.left > 0 && all.left < ENDLESS, found);
+    draw_pace(
+        balances, count, now, month_end_ns, !found->has_run_out && all.left > 0 && all.left < ENDLESS, found);
     if (all.is_not_taken) found->allowed = found->wanted;
 }
 
@@ -134,11 +139,13 @@ static int64_t cost_of_cell(pricing *prices, const tm_cell *cell) {
     const tm_dimensions *dimensions = prices->dimensions;
     int64_t rate = prices->rule->rate;
     prices->cells++;
-    int64_t code =
-        prices->dimension < 0 ? CODE_MISSING : dimensions->combinations[cell->combination].codes[prices->dimension];
+    int64_t code = prices->dimension < 0
+                       ? CODE_MISSING
+                       : dimensions->combinations[cell->combination].codes[prices->dimension];
     if (code >= CODE_VALUES) {
         const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
-        rate = rate_of_value(dimensions->pool, (span){value->start, value->end}, prices->rule, prices->ledger);
+        rate =
+            rate_of_value(dimensions->pool, (span){value->start, value->end}, prices->rule, prices->ledger);
     }
     wide amount = prices->rule->counts ? cell->count : to_wide((tm_total){cell->lo, cell->hi});
     return amount > 0 ? clamped((wide)clamped(amount) * rate) : 0;
@@ -148,7 +155,8 @@ static wide cost_of_day(pricing *prices, const tm_fold *fold, const tm_schemas *
     wide cost = 0;
     int64_t row = find_unit_in_memory(fold, schemas, unit);
     if (row >= 0 || fold->file_count == 0) {
-        for (; row >= 0; row = next_in_day(&fold->cells[row])) cost += cost_of_cell(prices, &fold->cells[row]);
+        for (; row >= 0; row = next_in_day(&fold->cells[row]))
+            cost += cost_of_cell(prices, &fold->cells[row]);
         return cost;
     }
     int64_t number = find_filed_unit(fold, unit, &row);
@@ -164,8 +172,8 @@ static wide cost_of_day(pricing *prices, const tm_fold *fold, const tm_schemas *
 }
 
 int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
-    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account, int64_t now,
-    tm_recent_costs *found) {
+    const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, uint64_t account,
+    int64_t now, tm_recent_costs *found) {
     wide costs[RECENT_DAYS] = {0};
     pricing prices = {ledger, dimensions, NULL, -1, 0};
     found->today_ns = now;
@@ -181,6 +189,7 @@ int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const
             if (prices.cells < 0) return -1;
         }
     }
-    for (int64_t day = 0; day < RECENT_DAYS; day++) found->costs[day] = costs[day] > 0 ? clamped(costs[day]) : 0;
+    for (int64_t day = 0; day < RECENT_DAYS; day++)
+        found->costs[day] = costs[day] > 0 ? clamped(costs[day]) : 0;
     return prices.cells;
 }

@@ -1,11 +1,12 @@
 /* The index of event ids: a hash table in shards, whose slots hold a key, a fingerprint and a mark.
  *
- * The mark is 0 in an empty slot, 1 in a truncated one (spent, but still part of its probe chain), else the offset
- * plus MARK_BIAS. A renewal takes two slots of one mark: an entry as that of a stored event, and an origin, whose key
- * differs in the highest bit, and which has the stored event's offset in place of a fingerprint. Both lie in one probe
- * chain.
+ * The mark is 0 in an empty slot, 1 in a truncated one (spent, but still part of its probe chain), else the
+ * offset plus MARK_BIAS. A renewal takes two slots of one mark: an entry as that of a stored event, and an
+ * origin, whose key differs in the highest bit, and which has the stored event's offset in place of a
+ * fingerprint. Both lie in one probe chain.
  *
- * Functions grow nothing: where a shard is full they stop and return the event; the caller makes room and calls again.
+ * Functions grow nothing: where a shard is full they stop and return the event; the caller makes room and
+ * calls again.
  */
 #include "tallymark_core.h"
 
@@ -53,7 +54,8 @@ static inline void prefetch_id(const tm_shards *table, uint64_t lo) {
     for (int64_t line = 0; line < CHAIN_LINES; line++) TM_PREFETCH(slot + 2 * line);
 }
 
-/* Find the key's entry with `lowest <= mark < lowest + marks`. Entries below `kept_mark` may be overwritten. */
+/* Find the key's entry with `lowest <= mark < lowest + marks`. Entries below `kept_mark` may be overwritten.
+ */
 static inline probed probe(const id_shard *shard, uint64_t hashed, uint64_t lo, uint64_t hi, uint64_t lowest,
     uint64_t marks, uint64_t kept_mark) {
     tm_id *spent = NULL;
@@ -81,9 +83,9 @@ static inline bool put_id(const tm_shards *table, uint64_t shard, const probed *
     return true;
 }
 
-int64_t tm_judge_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi, uint64_t *fingerprints,
-    const uint8_t *wants, int64_t begin, int64_t count, int64_t base_offset, int64_t floor_offset, int64_t keep_offset,
-    uint8_t *verdicts, int64_t *originals) {
+int64_t tm_judge_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
+    uint64_t *fingerprints, const uint8_t *wants, int64_t begin, int64_t count, int64_t base_offset,
+    int64_t floor_offset, int64_t keep_offset, uint8_t *verdicts, int64_t *originals) {
     uint64_t lowest = (uint64_t)floor_offset + MARK_BIAS;
     uint64_t kept_mark = (uint64_t)keep_offset + MARK_BIAS;
     for (int64_t j = begin; j < min_i64(begin + AHEAD, count); j++)
@@ -107,13 +109,14 @@ int64_t tm_judge_ids(const tm_shards *table, const uint64_t *keys_lo, const uint
     return count;
 }
 
-void tm_forget_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi, const uint8_t *wants,
-    const uint8_t *verdicts, int64_t count, int64_t base_offset) {
+void tm_forget_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
+    const uint8_t *wants, const uint8_t *verdicts, int64_t count, int64_t base_offset) {
     for (int64_t i = 0; i < count; i++) {
         if (wants[i] != LOOK_UP_AND_REMEMBER || verdicts[i] != ACCEPTED) continue;
         uint64_t hashed = mix64(keys_lo[i] ^ table->salt);
         id_shard shard = shard_at(table, shard_of(hashed));
-        probed place = probe(&shard, hashed, keys_lo[i], keys_hi[i], (uint64_t)(base_offset + i) + MARK_BIAS, 1, 0);
+        probed place =
+            probe(&shard, hashed, keys_lo[i], keys_hi[i], (uint64_t)(base_offset + i) + MARK_BIAS, 1, 0);
         if (place.outcome == IS_FOUND) place.slot->mark = MARK_TRUNCATED;
     }
 }
@@ -126,7 +129,8 @@ int64_t tm_apply_ids(const tm_shards *table, const uint64_t *keys_lo, const uint
         uint64_t hashed = mix64(keys_lo[i] ^ table->salt);
         id_shard shard = shard_at(table, shard_of(hashed));
         tm_id entry = {keys_lo[i], keys_hi[i], fingerprints[i], (uint64_t)offsets[i] + MARK_BIAS};
-        probed place = probe(&shard, hashed, entry.lo, entry.hi, entry.mark, 1, (uint64_t)keep_offset + MARK_BIAS);
+        probed place =
+            probe(&shard, hashed, entry.lo, entry.hi, entry.mark, 1, (uint64_t)keep_offset + MARK_BIAS);
         if (place.outcome != IS_FOUND && !put_id(table, shard_of(hashed), &place, entry)) return i;
     }
     return count;
@@ -139,7 +143,8 @@ int64_t tm_id_shard(const tm_shards *table, uint64_t lo) {
 int64_t tm_count_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past) {
     id_shard shard = shard_at(table, (uint64_t)number);
     int64_t count = 0;
-    for (const tm_id *slot = shard.slots; slot < shard.end; slot++) count += slot->mark >= lowest && slot->mark < past;
+    for (const tm_id *slot = shard.slots; slot < shard.end; slot++)
+        count += slot->mark >= lowest && slot->mark < past;
     return count;
 }
 
@@ -154,8 +159,8 @@ int64_t tm_collect_ids(const tm_shards *table, int64_t number, uint64_t lowest, 
 void tm_refill_ids(const tm_shards *table, int64_t number, const tm_id *entries, int64_t count) {
     id_shard shard = shard_at(table, (uint64_t)number);
     memset(shard.slots, 0, shard.capacity * sizeof *shard.slots);
-    /* Entries come in the order of their old slots, which is nearly that of their hashes, so the writes run through
-     * memory in order. */
+    /* Entries come in the order of their old slots, which is nearly that of their hashes, so the writes run
+     * through memory in order. */
     for (int64_t i = 0; i < count; i++) {
         tm_id *slot = home_of(&shard, mix64(entries[i].lo ^ table->salt));
         while (slot->mark != MARK_EMPTY) slot = next_of(&shard, slot);
@@ -175,7 +180,8 @@ int64_t tm_truncate_ids(const tm_shards *table, int64_t number, uint64_t lowest)
 }
 
 /* Whether the key has an entry with `mark < its mark < past`. */
-static bool has_newer(const id_shard *shard, uint64_t salt, uint64_t lo, uint64_t hi, uint64_t mark, uint64_t past) {
+static bool has_newer(
+    const id_shard *shard, uint64_t salt, uint64_t lo, uint64_t hi, uint64_t mark, uint64_t past) {
     return probe(shard, mix64(lo ^ salt), lo, hi, mark + 1, past - mark - 1, 0).outcome == IS_FOUND;
 }
 
@@ -196,8 +202,8 @@ int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t low
     return count;
 }
 
-void tm_pass_over_renewed_ids(
-    const tm_shards *table, const tm_id *entries, uint8_t *wants, int64_t count, uint64_t lowest, uint64_t past) {
+void tm_pass_over_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants, int64_t count,
+    uint64_t lowest, uint64_t past) {
     for (int64_t i = 0; i < count; i++) {
         if (!wants[i]) continue;
         id_shard shard = shard_at(table, shard_of(mix64(entries[i].lo ^ table->salt)));
@@ -214,8 +220,8 @@ static void add_to_digest(uint64_t *sums, const tm_id *entry, uint64_t mark) {
     sums[1] += mix64(state + 0xD1B54A32D192ED03u);
 }
 
-void tm_digest_ids(
-    const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past, bool has_renewed, uint64_t *sums) {
+void tm_digest_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past, bool has_renewed,
+    uint64_t *sums) {
     id_shard shard = shard_at(table, (uint64_t)number);
     for (const tm_id *slot = shard.slots; slot < shard.end; slot++) {
         if (slot->mark < lowest || slot->mark >= past) continue;

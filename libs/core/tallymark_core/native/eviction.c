@@ -1,8 +1,8 @@
 /* Moving units out of memory: they are copied first, and those that are unchanged by then are removed later.
  *
- * In between, a thread writes the copies to a file (unit_files.c) while the fold goes on. The entries of a set lie anywhere
- * among the entries of all sets: one pass counts each set's entries, another finds them, for all sets of a piece at once. A
- * set that changes meanwhile stays in memory.
+ * In between, a thread writes the copies to a file (unit_files.c) while the fold goes on. The entries of a
+ * set lie anywhere among the entries of all sets: one pass counts each set's entries, another finds them, for
+ * all sets of a piece at once. A set that changes meanwhile stays in memory.
  */
 #include "calendar.h"
 #include "defects.h"
@@ -10,7 +10,8 @@
 
 #define OWN_MONTH_NS_MAX (1000000000ll * 86400 * 35)
 
-/* Whether a unit whose interval ends at `ends` may leave memory. `touched` is the offset that last changed it. */
+/* Whether a unit whose interval ends at `ends` may leave memory. `touched` is the offset that last changed
+ * it. */
 static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touched) {
     bool is_over = ends <= cut->log_time;
     if (is_set) /* a set has no offset of its last change, and an open one may be in use */
@@ -21,7 +22,8 @@ static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touche
 /* Whether a unit leaves memory by its age. */
 static bool is_old(const tm_cut *cut, const tm_cell *cell, int64_t ends) {
     if (cell->combination != PERIOD) return max_i64(cell->start, 0) < cut->days_before;
-    return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cut->own_months_before : ends <= cut->periods_until;
+    return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cut->own_months_before
+                                     : ends <= cut->periods_until;
 }
 
 static tm_interval interval_of(const tm_schemas *schemas, const tm_cell *cell) {
@@ -33,8 +35,8 @@ static tm_interval interval_of(const tm_schemas *schemas, const tm_cell *cell) {
     return day_of(schemas, cell->metric, cell->start);
 }
 
-void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int64_t *rows, int64_t count, int64_t *ends,
-    int64_t *touched) {
+void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int64_t *rows, int64_t count,
+    int64_t *ends, int64_t *touched) {
     for (int64_t i = 0; i < count; i++) {
         const tm_cell *cell = &fold->cells[rows[i]];
         ends[i] = -1;
@@ -47,7 +49,8 @@ void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int6
 
 /* ---------------------------------------------------------------- copying */
 
-/* What a unit would be in a file; a length of 0: the row isn't a unit's first cell, or the unit can't leave memory. */
+/* What a unit would be in a file; a length of 0: the row isn't a unit's first cell, or the unit can't leave
+ * memory. */
 typedef struct {
     int64_t length; /* in records */
     int64_t entries;
@@ -55,8 +58,8 @@ typedef struct {
     int64_t threshold_records;
 } measured;
 
-static measured measure_unit(
-    const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set, const int32_t *set_sizes, int64_t size_count) {
+static measured measure_unit(const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set,
+    const int32_t *set_sizes, int64_t size_count) {
     measured unit = {.touched = cell->last_offset};
     if (cell->combination == PERIOD) {
         unit.threshold_records = (cell->thresholds + THRESHOLDS_A_RECORD - 1) / THRESHOLDS_A_RECORD;
@@ -73,11 +76,14 @@ static measured measure_unit(
 }
 
 static tm_cell named_record(const tm_cell *cell, uint32_t combination) {
-    return (tm_cell){.account = cell->account, .start = cell->start, .key = cell_key(cell->metric, combination)};
+    return (tm_cell){
+        .account = cell->account, .start = cell->start, .key = cell_key(cell->metric, combination)};
 }
 
-/* Copy a period's cell and thresholds, and leave room for the entries of its set. Return the next free record. */
-static tm_cell *copy_period(const tm_fold *fold, const tm_cell *cell, const measured *unit, tm_cell *records) {
+/* Copy a period's cell and thresholds, and leave room for the entries of its set. Return the next free
+ * record. */
+static tm_cell *copy_period(
+    const tm_fold *fold, const tm_cell *cell, const measured *unit, tm_cell *records) {
     tm_cell *past = records + unit->length;
     *records = *cell;
     records++->links = cell->links & 0xFFFFFFFF;
@@ -105,9 +111,10 @@ static tm_cell *copy_day(const tm_fold *fold, const tm_cell *head, tm_cell *reco
     return records;
 }
 
-int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end, const tm_cut *cut,
-    tm_cell *records, int64_t record_room, tm_unit *units, int64_t unit_room, int64_t unit_records_max,
-    const int32_t *set_sizes, int64_t size_count, int64_t *set_units, int64_t *counts) {
+int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
+    const tm_cut *cut, tm_cell *records, int64_t record_room, tm_unit *units, int64_t unit_room,
+    int64_t unit_records_max, const int32_t *set_sizes, int64_t size_count, int64_t *set_units,
+    int64_t *counts) {
     for (int64_t row = first; row < end; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
@@ -133,15 +140,16 @@ int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t
     return end;
 }
 
-void tm_count_set_entries(const tm_fold *fold, int64_t first, int64_t end, int32_t *sizes, int64_t size_count) {
+void tm_count_set_entries(
+    const tm_fold *fold, int64_t first, int64_t end, int32_t *sizes, int64_t size_count) {
     for (int64_t row = first; row < end; row++) {
         const tm_member *member = &fold->members[row];
         if (!is_free_member(member) && member->owner < size_count) sizes[member->owner]++;
     }
 }
 
-void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const int64_t *set_units, int64_t set_count,
-    tm_unit *units, tm_cell *records, int64_t *entry_rows) {
+void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const int64_t *set_units,
+    int64_t set_count, tm_unit *units, tm_cell *records, int64_t *entry_rows) {
     for (int64_t row = first; row < end; row++) {
         const tm_member *member = &fold->members[row];
         if (is_free_member(member) || member->owner >= set_count || set_units[member->owner] == 0) continue;
@@ -158,11 +166,13 @@ void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const 
 
 /* ---------------------------------------------------------------- removing */
 
-static void evict_entries(const tm_fold *fold, int64_t owner, const tm_unit *unit, const int64_t *entry_rows) {
+static void evict_entries(
+    const tm_fold *fold, int64_t owner, const tm_unit *unit, const int64_t *entry_rows) {
     for (int64_t k = 0; k < unit->entries; k++) {
         int64_t row = entry_rows[unit->members * MEMBERS_A_RECORD + k];
         const tm_member *member = &fold->members[row];
-        if (!unindex_row(&fold->member_index, member_hash(owner, member->lo, member->hi, fold->seed), row)) return;
+        if (!unindex_row(&fold->member_index, member_hash(owner, member->lo, member->hi, fold->seed), row))
+            return;
         free_member_row(fold, row);
         fold->counters->spilled_members++;
     }
@@ -170,7 +180,8 @@ static void evict_entries(const tm_fold *fold, int64_t owner, const tm_unit *uni
 
 static void evict_cell(const tm_fold *fold, int64_t row) {
     const tm_cell *cell = &fold->cells[row];
-    if (!unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row)) return;
+    if (!unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row))
+        return;
     free_cell_row(fold, row);
     fold->counters->spilled++;
 }
@@ -215,8 +226,8 @@ static bool evict_day(const tm_fold *fold, int64_t row, const tm_cell *record) {
     return true;
 }
 
-int64_t tm_evict_units(const tm_fold *fold, const tm_schemas *schemas, const tm_unit *units, int64_t first, int64_t end,
-    const tm_cell *records, const int64_t *entry_rows) {
+int64_t tm_evict_units(const tm_fold *fold, const tm_schemas *schemas, const tm_unit *units, int64_t first,
+    int64_t end, const tm_cell *records, const int64_t *entry_rows) {
     int64_t evicted = 0;
     for (int64_t i = first; i < end; i++) {
         int64_t row = find_unit_in_memory(fold, schemas, units[i].name);
@@ -237,7 +248,8 @@ static bool is_row_below(const tm_fold *fold, int64_t row, const tm_floors *floo
 static void drop_cell(const tm_fold *fold, int64_t row) {
     const tm_cell *cell = &fold->cells[row];
     if (cell->combination == PERIOD) {
-        if (cell->thresholds > 0) free_threshold_rows(fold, (int64_t)cell->threshold_row - 1, cell->thresholds);
+        if (cell->thresholds > 0)
+            free_threshold_rows(fold, (int64_t)cell->threshold_row - 1, cell->thresholds);
     } else if ((cell->aux & CELL_HEAD) && cell->combination != NO_COMBINATION) {
         int64_t key = cell_key(cell->metric, HEAD_KEY);
         unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
@@ -250,7 +262,8 @@ bool tm_drop_units(const tm_fold *fold, const tm_floors *floors, int64_t floor_c
     tm_counters *counters = fold->counters;
     int64_t hidden[2] = {0, 0};
     for (int64_t row = 0; fold->file_count > 0 && row < counters->cells; row++)
-        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_unit(fold, row, hidden)) return false;
+        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_unit(fold, row, hidden))
+            return false;
     counters->spilled += hidden[0];
     counters->spilled_members += hidden[1];
     for (int64_t row = 0; row < counters->members; row++) {
@@ -266,7 +279,8 @@ bool tm_drop_units(const tm_fold *fold, const tm_floors *floors, int64_t floor_c
 
 /* ---------------------------------------------------------------- snapshots */
 
-int64_t tm_copy_used_rows(const tm_fold *fold, tm_cell *cells, tm_member *members, tm_total *rows, uint32_t *new_rows) {
+int64_t tm_copy_used_rows(
+    const tm_fold *fold, tm_cell *cells, tm_member *members, tm_total *rows, uint32_t *new_rows) {
     int64_t count = 0, row_count = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         new_rows[row] = (uint32_t)count;

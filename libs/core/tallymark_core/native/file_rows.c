@@ -1,4 +1,5 @@
-/* Events of usage files: keys by which equal events are known, and the number of an event among its equals. */
+/* Events of usage files: keys by which equal events are known, and the number of an event among its equals.
+ */
 #include "bytes.h"
 #include "tallymark_core.h"
 
@@ -19,14 +20,15 @@ void tm_row_keys(const uint64_t *words, int64_t count, int64_t width, uint64_t *
     }
 }
 
-/* An entry of the table: a key's low half, and the top 32 bits of its high half above its count. 0: an empty entry. */
+/* An entry of the table: a key's low half, and the top 32 bits of its high half above its count. 0: an empty
+ * entry. */
 enum { COUNT_BITS = 32 };
 static const uint64_t COUNT_MASK = (1ull << COUNT_BITS) - 1;
 
 static inline int64_t find_entry(const uint64_t *table, int64_t capacity, uint64_t lo, uint64_t tag) {
     int64_t position = (int64_t)(((unsigned __int128)lo * (uint64_t)capacity) >> 64);
-    while (
-        table[2 * position + 1] != 0 && (table[2 * position] != lo || (table[2 * position + 1] & ~COUNT_MASK) != tag))
+    while (table[2 * position + 1] != 0 &&
+           (table[2 * position] != lo || (table[2 * position + 1] & ~COUNT_MASK) != tag))
         if (++position == capacity) position = 0;
     return position;
 }

@@ -1,10 +1,11 @@
 /* The fold's one pass over a payload: each accepted event updates its cells, its set and its thresholds.
  *
- * Events are taken in log order, in blocks. For a block the first step works out every event's cells and prefetches their
- * index entries, then the cells themselves; the second step updates them, one event after the other. So with a million cold
- * cells the waits for memory overlap instead of adding up.
+ * Events are taken in log order, in blocks. For a block the first step works out every event's cells and
+ * prefetches their index entries, then the cells themselves; the second step updates them, one event after
+ * the other. So with a million cold cells the waits for memory overlap instead of adding up.
  *
- * The pass stops between two events if an index is due to grow, or if a unit has to come back from a file first.
+ * The pass stops between two events if an index is due to grow, or if a unit has to come back from a file
+ * first.
  */
 #include "billings.h"
 #include "calendar.h"
@@ -56,7 +57,8 @@ static int64_t resolve(const pass *p, int64_t event, int64_t metric, bool intern
     return resolve_combination(p->dimensions, metric, width, p->data, set, p->base_offset + event, intern);
 }
 
-/* Return an event's combination if it has a number. Most sets of properties come again, so a memo is asked first. */
+/* Return an event's combination if it has a number. Most sets of properties come again, so a memo is asked
+ * first. */
 static int64_t known_combination(const pass *p, int64_t event, int64_t metric_index, int64_t metric) {
     int64_t properties = properties_of(p->data, p->columns, event);
     int64_t asked = metric_index << 32 | properties;
@@ -89,7 +91,8 @@ static void share(const pass *p, shared *s, int64_t metric_index, int64_t time) 
     s->metric = metric;
     s->aggregation = p->schemas->metrics[metric].aggregation;
     s->width = p->schemas->metrics[metric].dimensions;
-    s->skips_zero = p->schemas->metrics[metric].is_audit_log && p->base_offset >= p->fold->counters->uncounted_from;
+    s->skips_zero =
+        p->schemas->metrics[metric].is_audit_log && p->base_offset >= p->fold->counters->uncounted_from;
     s->period = period_of(p->schemas, metric, time);
     tm_interval day = day_of(p->schemas, metric, time);
     s->day_start = day.start;
@@ -110,8 +113,8 @@ static void plan_month(const pass *p, planned *event, int64_t time) {
     own_month own = month_at(p->billings, event->account, time);
     if (!has_cell(own)) return;
     event->month = own.month;
-    event->month_hash =
-        cell_hash(event->account, own.month.start | OWN_MONTH, cell_key(event->metric, PERIOD), p->fold->seed);
+    event->month_hash = cell_hash(
+        event->account, own.month.start | OWN_MONTH, cell_key(event->metric, PERIOD), p->fold->seed);
     prefetch_entry(&p->fold->cell_index, event->month_hash);
 }
 
@@ -164,14 +167,16 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
         if (has_month(event)) event->month_row = guess_cell(fold, event->month_hash);
         event->day_row = event->combination >= 0 ? guess_cell(fold, event->day_hash) : -1;
         bool is_new = event->combination >= 0 && event->day_row < 0;
-        if (is_new && p->schemas->metrics[event->metric].dimensions > 0) /* a new cell joins the chain of its day */
+        if (is_new &&
+            p->schemas->metrics[event->metric].dimensions > 0) /* a new cell joins the chain of its day */
             prefetch_entry(&fold->cell_index, head_hash(p, event));
     }
     for (int64_t j = 0; has_more && j < count; j++) {
         const planned *event = &block[j];
         if (event->metric < 0) continue;
         const tm_metric *metric = &p->schemas->metrics[event->metric];
-        if (metric->thresholds > 0 && event->period_row >= 0 && fold->cells[event->period_row].threshold_row > 0)
+        if (metric->thresholds > 0 && event->period_row >= 0 &&
+            fold->cells[event->period_row].threshold_row > 0)
             TM_PREFETCH(&fold->rows[fold->cells[event->period_row].threshold_row - 1]);
         if (event->combination >= 0 && event->day_row < 0 && metric->dimensions > 0)
             guess_cell(fold, head_hash(p, event));
@@ -237,7 +242,8 @@ static bool is_any_full(const pass *p) {
 
 /* Put the rows of an event's cells into its plan: cells that exist, come back from a file, or are new.
  *
- * The day's row is -1 if the day has too many combinations. Return false if the pass has to stop before this event. */
+ * The day's row is -1 if the day has too many combinations. Return false if the pass has to stop before this
+ * event. */
 static bool fetch_cells(const pass *p, int64_t i, planned *event) {
     const tm_fold *fold = p->fold;
     if (is_any_full(p)) return false;
@@ -269,12 +275,14 @@ static bool fetch_cells(const pass *p, int64_t i, planned *event) {
 static bool fetch_month(const pass *p, planned *event) {
     const tm_fold *fold = p->fold;
     int64_t start = event->month.start | OWN_MONTH, key = cell_key(event->metric, PERIOD);
-    if (event->month_row >= 0 && is_cell(&fold->cells[event->month_row], event->account, start, key)) return true;
+    if (event->month_row >= 0 && is_cell(&fold->cells[event->month_row], event->account, start, key))
+        return true;
     if (is_any_full(p)) return false;
     int64_t row = find_cell(fold, event->month_hash, event->account, start, key);
     if (row < 0 && fold->file_count > 0) {
         tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
-        if (!bring_unit(fold, p->dimensions, unit, event->aggregation == AGGREGATION_COUNT_UNIQUE)) return false;
+        if (!bring_unit(fold, p->dimensions, unit, event->aggregation == AGGREGATION_COUNT_UNIQUE))
+            return false;
         if (is_any_full(p)) return false;
         row = find_cell(fold, event->month_hash, event->account, start, key);
     }
@@ -302,7 +310,8 @@ static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value,
     uint64_t hash = member_hash(owner, value.lo, value.hi, fold->seed);
     tm_member *member = find_member(fold, hash, owner, value);
     if (member) {
-        if (!is_next(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL)) return 0;
+        if (!is_next(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL))
+            return 0;
         int64_t before = member->operation != OPERATION_REMOVE;
         member->operation = (uint32_t)operation;
         member->time = time;
@@ -331,7 +340,8 @@ static void update_levels(const tm_fold *fold, const planned *event, const tm_ce
 static inline void update_cells(const pass *p, int64_t i, const planned *event) {
     const tm_fold *fold = p->fold;
     tm_cell *cell = &fold->cells[event->period_row];
-    tm_cell *day = event->day_row >= 0 ? &fold->cells[event->day_row] : NULL; /* NULL: its combination has no cell */
+    tm_cell *day =
+        event->day_row >= 0 ? &fold->cells[event->day_row] : NULL; /* NULL: its combination has no cell */
     tm_cell *month = event->month_row >= 0 ? &fold->cells[event->month_row] : NULL;
     int64_t offset = p->base_offset + i;
     if (event->time < fold->counters->earliest) fold->counters->earliest = event->time;
@@ -342,11 +352,12 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE) {
         tm_key value = unique_value(p->data, p->columns, i, p->schemas->uids[event->metric]);
         int64_t operation = operation_of(p->data, p->columns, i);
-        cell->lo += (uint64_t)apply_operation(fold, event->period_row, value, event->time, offset, operation, p->order);
+        cell->lo += (uint64_t)apply_operation(
+            fold, event->period_row, value, event->time, offset, operation, p->order);
         cell->count++;
         if (month) {
-            month->lo +=
-                (uint64_t)apply_operation(fold, event->month_row, value, event->time, offset, operation, p->order);
+            month->lo += (uint64_t)apply_operation(
+                fold, event->month_row, value, event->time, offset, operation, p->order);
             month->count++;
         }
     } else if (is_over_time(event->aggregation)) {
@@ -367,7 +378,8 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     const tm_metric *metric = &p->schemas->metrics[event->metric];
     int64_t count = metric->thresholds;
     if ((count | metric->role) == 0) return;
-    if (metric->role == ROLE_ALERTS && value_of(p->data, p->columns, i) == 0) /* any other value is withheld overage */
+    if (metric->role == ROLE_ALERTS &&
+        value_of(p->data, p->columns, i) == 0) /* any other value is withheld overage */
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;
@@ -376,8 +388,8 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     wide aggregate = total_of(event->aggregation, figures_of(cell));
     if (is_below_thresholds(fold, cell, count, aggregate)) return;
     crossing found = {is_own ? event->month : event->period, offset, p->append_ns};
-    check_thresholds(
-        fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count, aggregate, found);
+    check_thresholds(fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count,
+        aggregate, found);
 }
 
 static int64_t fold_payload(const pass *p, int64_t first) {
@@ -391,7 +403,8 @@ static int64_t fold_payload(const pass *p, int64_t first) {
             if (event->metric < 0) continue;
             if (has_month(event) && !fetch_month(p, event)) return first + j;
             if (!are_cells_here(p->fold, event)) {
-                if (!fetch_cells(p, first + j, event)) return first + j - (HAS_DEFECT(DEFECT_FOLD_AGAIN) && j > 0);
+                if (!fetch_cells(p, first + j, event))
+                    return first + j - (HAS_DEFECT(DEFECT_FOLD_AGAIN) && j > 0);
             } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE && is_full(&p->fold->member_index)) {
                 return first + j;
             }
@@ -407,23 +420,25 @@ int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uin
     int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
     int64_t memo_length) {
-    pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, billings, memo, memo_length - 1, base_offset,
-        append_ns, order_of(fold)};
+    pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, billings, memo, memo_length - 1,
+        base_offset, append_ns, order_of(fold)};
     return fold_payload(&p, first);
 }
 
 /* ---------------------------------------------------------------- runs of small batches */
 
-int64_t tm_place_run(const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns) {
+int64_t tm_place_run(
+    const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns) {
     for (int64_t b = 0; b < count; b++) {
-        int64_t status = tm_place_payload(data, size, batches[b].payload, batches[b].payload_bytes, &columns[b]);
+        int64_t status =
+            tm_place_payload(data, size, batches[b].payload, batches[b].payload_bytes, &columns[b]);
         if (status != OK) return status;
     }
     return OK;
 }
 
-int64_t tm_chunks_of_run(
-    const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns, tm_chunk *chunks) {
+int64_t tm_chunks_of_run(const uint8_t *data, const tm_batch *batches, int64_t count,
+    const tm_columns *columns, tm_chunk *chunks) {
     int64_t found = 0;
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
@@ -471,14 +486,17 @@ int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
     for (; row < count && !is_full(&fold->cell_index); row++) {
         if (row + REINDEX_AHEAD < count) {
             const tm_cell *ahead = &fold->cells[row + REINDEX_AHEAD];
-            prefetch_entry(&fold->cell_index, cell_hash(ahead->account, ahead->start, ahead->key, fold->seed));
+            prefetch_entry(
+                &fold->cell_index, cell_hash(ahead->account, ahead->start, ahead->key, fold->seed));
         }
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL) continue;
         index_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
         if (cell->start == LEVEL_START) note_level(fold, cell);
-        if (cell->combination == PERIOD || cell->combination == NO_COMBINATION || !(cell->aux & CELL_HEAD)) continue;
-        int64_t key = cell_key(cell->metric, HEAD_KEY); /* the head of a chain with combinations has two entries */
+        if (cell->combination == PERIOD || cell->combination == NO_COMBINATION || !(cell->aux & CELL_HEAD))
+            continue;
+        int64_t key =
+            cell_key(cell->metric, HEAD_KEY); /* the head of a chain with combinations has two entries */
         index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
     }
     return row;
@@ -494,7 +512,8 @@ int64_t tm_reindex_members(const tm_fold *fold, int64_t row) {
 }
 
 static bool has_sound_thresholds(const tm_fold *fold, const tm_cell *cell) {
-    if (cell->thresholds > THRESHOLD_POSITIONS_MAX || (cell->thresholds > 0 && cell->threshold_row == 0)) return false;
+    if (cell->thresholds > THRESHOLD_POSITIONS_MAX || (cell->thresholds > 0 && cell->threshold_row == 0))
+        return false;
     return (int64_t)cell->threshold_row - 1 + cell->thresholds <= fold->counters->rows;
 }
 
@@ -506,7 +525,8 @@ static bool is_sound_chain(const tm_fold *fold, const tm_cell *head) {
         row = next_in_day(cell);
         if (row < 0 || row >= fold->counters->cells) return false;
         const tm_cell *next = &fold->cells[row];
-        bool is_of_day = next->metric == head->metric && next->start == head->start && next->account == head->account;
+        bool is_of_day =
+            next->metric == head->metric && next->start == head->start && next->account == head->account;
         if (!is_of_day || next->combination == PERIOD || (next->aux & CELL_HEAD)) return false;
     }
     return left == 0 && next_in_day(cell) < 0;

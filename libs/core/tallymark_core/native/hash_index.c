@@ -12,7 +12,8 @@ bool unindex_row(const tm_index *index, uint64_t hash, int64_t row) {
         index->figures->full = INDEX_BROKEN;
         return false;
     }
-    for (int64_t at = hole + 1 == capacity ? 0 : hole + 1; entries[at] != 0; at = at + 1 == capacity ? 0 : at + 1) {
+    for (int64_t at = hole + 1 == capacity ? 0 : hole + 1; entries[at] != 0;
+        at = at + 1 == capacity ? 0 : at + 1) {
         /* This entry may move up unless its search begins behind the hole. */
         int64_t home = index_home(entries[at] >> 32, capacity);
         bool stays = hole <= at ? hole < home && home <= at : hole < home || home <= at;

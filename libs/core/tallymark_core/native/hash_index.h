@@ -1,12 +1,12 @@
 /* The hash index beside a dense array: from a hash to a row number, by open addressing.
  *
- * An entry is a 32-bit tag of the hash, and the row number plus one; 0 is an empty entry. The row holds the key, and a
- * look-up compares it there if the tag matches. The hash's top 6 bits choose the shard, the next 32 are the tag, and the
- * tag alone gives the position within the shard.
+ * An entry is a 32-bit tag of the hash, and the row number plus one; 0 is an empty entry. The row holds the
+ * key, and a look-up compares it there if the tag matches. The hash's top 6 bits choose the shard, the next
+ * 32 are the tag, and the tag alone gives the position within the shard.
  *
- * Functions grow no shard: they mark the index INDEX_FULL when one is due, and stop between two events or two rows. A
- * shard is at most half full before each event, and one event adds at most 8 entries, a quarter of what is free. A
- * deleted entry leaves no mark: entries behind it move up.
+ * Functions grow no shard: they mark the index INDEX_FULL when one is due, and stop between two events or two
+ * rows. A shard is at most half full before each event, and one event adds at most 8 entries, a quarter of
+ * what is free. A deleted entry leaves no mark: entries behind it move up.
  */
 #ifndef TM_HASH_INDEX_H
 #define TM_HASH_INDEX_H
@@ -41,7 +41,8 @@ static inline index_search begin_search(const tm_index *index, uint64_t hash) {
     int64_t shard = index_shard(hash);
     int64_t capacity = index->figures->shards[shard].capacity;
     uint64_t tag = index_tag(hash);
-    return (index_search){index->entries + shard * index->figures->stride, tag, capacity, index_home(tag, capacity)};
+    return (index_search){
+        index->entries + shard * index->figures->stride, tag, capacity, index_home(tag, capacity)};
 }
 
 /* Return the next row whose tag matches, -1 if there is none. */

@@ -1,10 +1,12 @@
 /* Lookups in files of event ids, and merges of such files.
  *
- * Entries are `tm_id`, with the offset itself in place of the mark, sorted by the low half of their keys, in blocks of
- * ID_BLOCK_ENTRIES. A file has one entry of each key, the newest. An origin (see event_ids.c) lies beside its entry.
+ * Entries are `tm_id`, with the offset itself in place of the mark, sorted by the low half of their keys, in
+ * blocks of ID_BLOCK_ENTRIES. A file has one entry of each key, the newest. An origin (see event_ids.c) lies
+ * beside its entry.
  *
- * A filter has lines of 512 bits. A key's low half gives its line, so a filter that is built in the order of the file is
- * written in order; the high half gives seven bits in the line, and the bit that tells an origin is not among them.
+ * A filter has lines of 512 bits. A key's low half gives its line, so a filter that is built in the order of
+ * the file is written in order; the high half gives seven bits in the line, and the bit that tells an origin
+ * is not among them.
  */
 #include "tallymark_core.h"
 
@@ -22,8 +24,8 @@ void tm_fill_id_filter(uint64_t *filter, int64_t words, const tm_id *entries, in
     }
 }
 
-int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t *keys_lo, const uint64_t *keys_hi,
-    const uint8_t *wants, int64_t count, int64_t *chosen) {
+int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t *keys_lo,
+    const uint64_t *keys_hi, const uint8_t *wants, int64_t count, int64_t *chosen) {
     uint64_t lines = (uint64_t)(words / LINE_WORDS);
     int64_t many = 0;
     for (int64_t j = 0; j < min_i64(AHEAD, count); j++) TM_PREFETCH(line_of(filter, lines, keys_lo[j]));
@@ -42,10 +44,11 @@ int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t 
     return many;
 }
 
-void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *keys_lo, const int64_t *chosen,
-    int64_t many, int64_t *blocks) {
+void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *keys_lo,
+    const int64_t *chosen, int64_t many, int64_t *blocks) {
     for (int64_t c = 0; c < many; c++) {
-        /* Keys are spread evenly, mostly: the search begins where a key should be, and doubles its steps from there. */
+        /* Keys are spread evenly, mostly: the search begins where a key should be, and doubles its steps from
+         * there. */
         uint64_t lo = keys_lo[chosen[c]];
         int64_t guess = (int64_t)(((lo >> 32) * (uint64_t)fence_count) >> 32);
         int64_t low, high, pace = 1;
@@ -86,7 +89,8 @@ typedef struct {
     int64_t original;
 } remembered;
 
-/* Look a key up from a block on. Return the block that has to be verified before it can be read, -1 if all are. */
+/* Look a key up from a block on. Return the block that has to be verified before it can be read, -1 if all
+ * are. */
 static int64_t look_up(
     const tm_id_file *file, int64_t block, uint64_t lo, uint64_t hi, int64_t floor, remembered *found) {
     *found = (remembered){-1, 0, -1};
@@ -125,8 +129,8 @@ static int64_t look_up(
 }
 
 int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *blocks, const uint64_t *keys_lo,
-    const uint64_t *keys_hi, uint64_t *fingerprints, uint8_t *wants, const int64_t *chosen, int64_t begin, int64_t many,
-    int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified) {
+    const uint64_t *keys_hi, uint64_t *fingerprints, uint8_t *wants, const int64_t *chosen, int64_t begin,
+    int64_t many, int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified) {
     for (int64_t c = begin; c < many; c++) {
         int64_t i = chosen[c];
         remembered found;
@@ -142,8 +146,8 @@ int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *blocks, cons
     return many;
 }
 
-int64_t tm_merge_ids(
-    const tm_id *source, int64_t *heads, const int64_t *ends, int64_t runs, int64_t floor_offset, tm_id *out) {
+int64_t tm_merge_ids(const tm_id *source, int64_t *heads, const int64_t *ends, int64_t runs,
+    int64_t floor_offset, tm_id *out) {
     int64_t done = 0;
     for (;;) {
         int64_t best = -1;

@@ -1,7 +1,8 @@
 /* The interval around an instant in which no grant, window or month of an account changes (ADR 35).
  *
- * `AccountGrants.interval_at` has the same rules for Python. The rows of most accounts' grants say all that these rules need.
- * Python writes an outline of any other account, once for all events of a record (`outlines.py`).
+ * `AccountGrants.interval_at` has the same rules for Python. The rows of most accounts' grants say all that
+ * these rules need. Python writes an outline of any other account, once for all events of a record
+ * (`outlines.py`).
  */
 #include "billings.h"
 #include "ledger.h"
@@ -27,7 +28,8 @@ static inline void cut_to(search *at, tm_interval window) {
     cut_at(at, window.end);
 }
 
-/* Return the window of a grant in force. The account's month and the grant's start may cut the window further. */
+/* Return the window of a grant in force. The account's month and the grant's start may cut the window
+ * further. */
 static tm_interval window_of(const search *at, const tm_term *term) {
     const tm_billings *billings = at->ledger->billings;
     const int64_t *zone = at->ledger->zones + term->zone;
@@ -43,7 +45,8 @@ static tm_interval window_of(const search *at, const tm_term *term) {
         return anchored_window(zone, local_days(zone, term->anchor_ns, false).start, every, at->time);
     }
     if (!is_plan && term->kind == TERM_GRANT) return anchored_window(zone, term->anchor_ns, every, at->time);
-    return every == EVERY_DAY ? local_days(zone, at->time, false) : local_months(zone, at->time, every == EVERY_YEAR);
+    return every == EVERY_DAY ? local_days(zone, at->time, false)
+                              : local_months(zone, at->time, every == EVERY_YEAR);
 }
 
 /* `kept` are the `count` windows of the grant that don't follow from the calendar. */
@@ -103,7 +106,8 @@ static bool is_listed(const uint64_t *numbers, int64_t count, uint64_t number) {
     return low < count && numbers[low] == number;
 }
 
-/* Whether the rows of a chain's grants lack something. A plan's steps up to now are in `changed_ns`, since its row is renewed. */
+/* Whether the rows of a chain's grants lack something. A plan's steps up to now are in `changed_ns`, since
+ * its row is renewed. */
 static bool needs_outline(const tm_ledger *ledger, int64_t first) {
     if (annex_of(ledger, first)->history.changed_ns) return true;
     if (is_listed(ledger->outlined_accounts, ledger->outlined_account_count, ledger->grants[first].account))
@@ -114,7 +118,8 @@ static bool needs_outline(const tm_ledger *ledger, int64_t first) {
     if (yearly > 1) return true;
     if (!ledger->partial_load_count) return false;
     for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row))
-        if (is_listed(ledger->partial_loads, ledger->partial_load_count, ledger->usages[row].source)) return true;
+        if (is_listed(ledger->partial_loads, ledger->partial_load_count, ledger->usages[row].source))
+            return true;
     return false;
 }
 
@@ -135,6 +140,7 @@ bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interv
 }
 
 void forget_outline(const tm_ledger *ledger, int64_t first, int64_t source) {
-    if (first < ledger->outline_count && is_listed(ledger->partial_loads, ledger->partial_load_count, (uint64_t)source))
+    if (first < ledger->outline_count &&
+        is_listed(ledger->partial_loads, ledger->partial_load_count, (uint64_t)source))
         ledger->outlines[first] = (tm_outline){0};
 }

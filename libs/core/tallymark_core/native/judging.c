@@ -8,7 +8,8 @@
 static int value_reason(const tm_metric *metric, int text_tag, int64_t value) {
     bool is_unique = metric->aggregation == AGGREGATION_COUNT_UNIQUE;
     if (metric->aggregation == AGGREGATION_COUNT) return ACCEPTED;
-    if (is_unique && metric->unique_type == UNIQUE_STRING) return text_tag == TAG_TEXT ? ACCEPTED : VALUE_NOT_TEXT;
+    if (is_unique && metric->unique_type == UNIQUE_STRING)
+        return text_tag == TAG_TEXT ? ACCEPTED : VALUE_NOT_TEXT;
     if (text_tag == TAG_TEXT) return VALUE_NOT_NUMBER;
     if (is_unique && metric->unique_type == UNIQUE_UINT64)
         return text_tag == 0 && value < 0 ? VALUE_OUT_OF_RANGE : ACCEPTED;
@@ -34,8 +35,8 @@ static int event_reason(const uint8_t *data, const tm_columns *columns, int64_t 
     return value_reason(metric, text_tag, value_of(data, columns, event));
 }
 
-int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas,
-    int64_t append_ns, uint8_t *verdicts) {
+int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+    const tm_schemas *schemas, int64_t append_ns, uint8_t *verdicts) {
     int64_t accepted = 0;
     for (int64_t i = 0; i < columns->events; i++) {
         if (verdicts[i] != ACCEPTED) continue;
@@ -45,8 +46,9 @@ int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const in
     return accepted;
 }
 
-int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas,
-    const uint8_t *verdicts, uint8_t *wants, uint64_t *keys_lo, uint64_t *keys_hi, uint64_t *fingerprints) {
+int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+    const tm_schemas *schemas, const uint8_t *verdicts, uint8_t *wants, uint64_t *keys_lo, uint64_t *keys_hi,
+    uint64_t *fingerprints) {
     int64_t count = 0;
     hashed_message waiting[HASH_LANES];
     for (int64_t i = 0; i < columns->events; i++) {
@@ -66,7 +68,8 @@ int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int6
             state = hash_bytes(data + set.start, set.end - set.start, state);
         }
         span text = text_of(data, columns, i);
-        if (text.end > text.start) /* an event without a text has the same fingerprint beside events with one */
+        if (text.end >
+            text.start) /* an event without a text has the same fingerprint beside events with one */
             state = mix64(hash_bytes(data + text.start, text.end - text.start, state));
         fingerprints[i] = state;
         wants[i] = 1;
@@ -114,8 +117,8 @@ int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const i
     return count;
 }
 
-void tm_time_range(
-    const uint8_t *data, const tm_columns *columns, int64_t append_ns, const uint8_t *verdicts, int64_t *range) {
+void tm_time_range(const uint8_t *data, const tm_columns *columns, int64_t append_ns, const uint8_t *verdicts,
+    int64_t *range) {
     range[0] = range[1] = append_ns;
     if (columns->encoding[COLUMN_TIME] == ABSENT) return;
     bool has_any = false;

@@ -1,7 +1,8 @@
 /* The ledger's grants.
  *
- * The grants of an account and a feature form a chain, which begins with the grant that the index has. Each change of a grant
- * is kept until its record is committed, so that a store that stops leading can take it back.
+ * The grants of an account and a feature form a chain, which begins with the grant that the index has. Each
+ * change of a grant is kept until its record is committed, so that a store that stops leading can take it
+ * back.
  */
 #include "ledger.h"
 
@@ -67,7 +68,8 @@ int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant 
 }
 
 int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset) {
-    tm_grant made = {.account = account, .feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
+    tm_grant made = {
+        .account = account, .feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
     return add_grant(ledger, offset, &(tm_whole_grant){.grant = made});
 }
 
@@ -78,8 +80,8 @@ static inline bool makes_grant(const uint8_t *data, const tm_columns *columns, i
     return id.end > id.start && value_of(data, columns, event) >= 0;
 }
 
-static tm_grant grant_of(
-    const uint8_t *data, const tm_columns *columns, int64_t event, const tm_grant *pattern, const tm_ledger *ledger) {
+static tm_grant grant_of(const uint8_t *data, const tm_columns *columns, int64_t event,
+    const tm_grant *pattern, const tm_ledger *ledger) {
     tm_grant grant = *pattern;
     grant.account = account_of(data, columns, event);
     span id = id_of(data, columns, event);
@@ -94,8 +96,9 @@ static tm_grant grant_of(
     return grant;
 }
 
-void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events, const int64_t *pattern_of,
-    int64_t count, const tm_whole_grant *patterns, const tm_ledger *ledger, uint8_t *verdicts) {
+void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
+    const int64_t *pattern_of, int64_t count, const tm_whole_grant *patterns, const tm_ledger *ledger,
+    uint8_t *verdicts) {
     for (int64_t i = 0; i < count; i++) {
         if (!makes_grant(data, columns, events[i])) {
             verdicts[events[i]] = INVALID_GRANT;
@@ -114,8 +117,9 @@ void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64
     }
 }
 
-int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events, const int64_t *pattern_of,
-    int64_t done, int64_t count, const tm_whole_grant *patterns, int64_t base_offset, const tm_ledger *ledger) {
+int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
+    const int64_t *pattern_of, int64_t done, int64_t count, const tm_whole_grant *patterns,
+    int64_t base_offset, const tm_ledger *ledger) {
     const tm_ledger_counters *counters = ledger->counters;
     for (; done < count; done++) {
         if (counters->grants >= ledger->grants_room || counters->changes + 3 > ledger->changes_room) break;

@@ -1,5 +1,5 @@
-/* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has months and marks,
- * `usage.c` what a recount replays, `intervals.c` the times that its rows cover. */
+/* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has
+ * months and marks, `usage.c` what a recount replays, `intervals.c` the times that its rows cover. */
 #ifndef TM_LEDGER_H
 #define TM_LEDGER_H
 
@@ -40,7 +40,8 @@ typedef struct {
     int64_t turns;        /* when the next grant starts or expires */
 } standing;
 
-/* Whether the entry at a hint, in a list of `count` changes, has a row as it was before the record at an offset. */
+/* Whether the entry at a hint, in a list of `count` changes, has a row as it was before the record at an
+ * offset. */
 #define IS_KEPT(changes, count, hint, record_offset, row_number) \
     ((hint) < (count) && (changes)[hint].row == (row_number) && (changes)[hint].offset == (record_offset))
 
@@ -90,8 +91,8 @@ standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, i
 int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
 
 /* Write how an event of a payload uses a feature. Return false if it uses none. */
-bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset, int64_t append_ns,
-    const int64_t *slots, const tm_ledger *ledger, use *event);
+bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
+    int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, use *event);
 
 /* Return the row of the month that has an event's time; -1 if the caller has to add it (`counters->need`). */
 int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
@@ -99,13 +100,16 @@ int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
 /* Do the work of `tm_review_books` for a chain whose windows all have the append time. */
 void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
 
-/* Write the interval that has an instant, for a chain whose windows all have the append time. Return false if terms are lacking. */
+/* Write the interval that has an instant, for a chain whose windows all have the append time. Return false if
+ * terms are lacking. */
 bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found);
 
-/* Drop the outline of a chain that gets its first usage row of a source, if that source has terms of its own. */
+/* Drop the outline of a chain that gets its first usage row of a source, if that source has terms of its own.
+ */
 void forget_outline(const tm_ledger *ledger, int64_t first, int64_t source);
 
-/* Return the usage row that accepts an event, which may be new; -1 if the caller has to give terms (`counters->need`). */
+/* Return the usage row that accepts an event, which may be new; -1 if the caller has to give terms
+ * (`counters->need`). */
 int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first);
 
 /* Return the usage row for an event of the running interval, which has begun at `since`. */

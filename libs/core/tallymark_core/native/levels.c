@@ -44,7 +44,8 @@ int64_t tm_add_to_levels(
     const tm_fold *fold, const tm_schemas *schemas, const tm_cell *cells, int64_t first, int64_t end) {
     for (; first < end && !is_full(&fold->cell_index); first++) {
         const tm_cell *cell = &cells[first];
-        if (cell->key == FREE_CELL || !schemas->metrics[cell->metric].carries_over || !counts_for_level(cell)) continue;
+        if (cell->key == FREE_CELL || !schemas->metrics[cell->metric].carries_over || !counts_for_level(cell))
+            continue;
         add_to_level(fold, cell, false);
         if (cell->combination == PERIOD || !(cell->aux & CELL_HEAD) || !(cell->aux & CELL_OVERFLOW)) continue;
         level_of(fold, cell); /* corrections may have emptied the head */

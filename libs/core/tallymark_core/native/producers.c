@@ -1,11 +1,11 @@
 /* The chunks that a partition remembers, by producer and sequence: a hash table in shards.
  *
- * A slot is a chunk's entry, or the **head** of a producer with entries. A head is told by its record base, -1, and
- * uses the words otherwise: `sequence` is the highest as of the producer's latest append, `append_ns` that entry's
- * append time, `mark` the latest append time plus MARK_BIAS, `packed` a scratch word.
+ * A slot is a chunk's entry, or the **head** of a producer with entries. A head is told by its record base,
+ * -1, and uses the words otherwise: `sequence` is the highest as of the producer's latest append, `append_ns`
+ * that entry's append time, `mark` the latest append time plus MARK_BIAS, `packed` a scratch word.
  *
- * The rules by which chunks are judged stand in the docstring of `producer_windows`. Functions grow nothing: where a
- * shard is full they stop; the caller makes room and calls again.
+ * The rules by which chunks are judged stand in the docstring of `producer_windows`. Functions grow nothing:
+ * where a shard is full they stop; the caller makes room and calls again.
  */
 #include <stdlib.h>
 
@@ -33,7 +33,8 @@ static inline int64_t shard_of(uint64_t producer, uint64_t salt) {
 
 static inline chunk_shard shard_at(const tm_shards *table, int64_t shard) {
     tm_chunk *slots = (tm_chunk *)(table->words + shard * table->stride);
-    return (chunk_shard){slots, slots + table->capacity[shard], (uint64_t)table->capacity[shard], table->salt};
+    return (chunk_shard){
+        slots, slots + table->capacity[shard], (uint64_t)table->capacity[shard], table->salt};
 }
 
 static inline tm_chunk *home_of(const chunk_shard *shard, uint64_t hashed) {
@@ -81,15 +82,16 @@ static tm_chunk *find_head(const chunk_shard *shard, uint64_t producer) {
 static tm_chunk *find_entry(const chunk_shard *shard, uint64_t producer, uint64_t sequence, int64_t cut_ns) {
     tm_chunk *slot = entry_home(shard, producer, sequence);
     for (; !is_free(slot); slot = next_of(shard, slot))
-        if (slot->sequence == sequence && slot->producer == producer && !is_head(slot) && slot->append_ns >= cut_ns)
+        if (slot->sequence == sequence && slot->producer == producer && !is_head(slot) &&
+            slot->append_ns >= cut_ns)
             break;
     return slot;
 }
 
 /* Find the highest sequence of the head's producer that was appended at `cut_ns` or later.
  *
- * Mostly the head has it. When that entry has expired, any other one that hasn't lies within a window below it: the
- * rest was appended before it. */
+ * Mostly the head has it. When that entry has expired, any other one that hasn't lies within a window below
+ * it: the rest was appended before it. */
 static bool find_highest(
     const chunk_shard *shard, const tm_chunk *head, int64_t cut_ns, uint64_t *sequence, int64_t *append_ns) {
     *sequence = head->sequence;
@@ -134,7 +136,8 @@ static bool raise_head(
     }
     uint64_t highest;
     int64_t highest_ns;
-    if (!find_highest(shard, head, append_ns - PRODUCER_RETENTION_NS, &highest, &highest_ns) || sequence >= highest) {
+    if (!find_highest(shard, head, append_ns - PRODUCER_RETENTION_NS, &highest, &highest_ns) ||
+        sequence >= highest) {
         highest = sequence;
         highest_ns = append_ns;
     }
@@ -190,8 +193,8 @@ int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int
         first_offsets[i] = next_offset;
         record_bases[i] = record_base;
         /* Later chunks of the call see this one. */
-        *entry = (tm_chunk){
-            chunk->producer, chunk->sequence, chunk->packed, (uint64_t)next_offset + MARK_BIAS, record_base, now_ns};
+        *entry = (tm_chunk){chunk->producer, chunk->sequence, chunk->packed,
+            (uint64_t)next_offset + MARK_BIAS, record_base, now_ns};
         changes[done].entry = entry;
         changes[done].shard = number;
         bool has_new_head = raise_head(&shard, chunk->producer, chunk->sequence, now_ns, &changes[done]);
@@ -206,7 +209,8 @@ int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int
 
 int64_t tm_insert_chunks(const tm_shards *table, const tm_chunk *entries, int64_t begin, int64_t count) {
     for (int64_t i = begin; i < count; i++) {
-        if (i + AHEAD < count) prefetch_chunk(table, entries[i + AHEAD].producer, entries[i + AHEAD].sequence);
+        if (i + AHEAD < count)
+            prefetch_chunk(table, entries[i + AHEAD].producer, entries[i + AHEAD].sequence);
         tm_chunk chunk = entries[i];
         int64_t number = shard_of(chunk.producer, table->salt);
         chunk_shard shard = shard_at(table, number);
@@ -216,7 +220,8 @@ int64_t tm_insert_chunks(const tm_shards *table, const tm_chunk *entries, int64_
         if (table->used[number] + 2 > table->limit[number]) return i;
         chunk.mark += MARK_BIAS;
         *slot = chunk;
-        table->used[number] += raise_head(&shard, chunk.producer, chunk.sequence, chunk.append_ns, NULL) ? 2 : 1;
+        table->used[number] +=
+            raise_head(&shard, chunk.producer, chunk.sequence, chunk.append_ns, NULL) ? 2 : 1;
     }
     return count;
 }
@@ -236,7 +241,8 @@ int64_t tm_collect_chunks(const tm_shards *table, int64_t number, int64_t commit
         ++*heads;
     }
     for (const tm_chunk *slot = shard.slots; slot < shard.end; slot++) {
-        if (is_free(slot) || is_head(slot) || slot->record_base >= committed_end || slot->append_ns < cut_ns) continue;
+        if (is_free(slot) || is_head(slot) || slot->record_base >= committed_end || slot->append_ns < cut_ns)
+            continue;
         tm_chunk *head = find_head(&shard, slot->producer);
         if (slot->sequence > head->packed) head->packed = slot->sequence;
     }
@@ -244,8 +250,8 @@ int64_t tm_collect_chunks(const tm_shards *table, int64_t number, int64_t commit
     for (const tm_chunk *slot = shard.slots; slot < shard.end; slot++) {
         if (is_free(slot) || is_head(slot)) continue;
         if (slot->append_ns < min_i64(cut_ns, kept_ns) || slot->record_base >= log_end) continue;
-        /* Only what is committed itself: a later entry may be below the window of a highest that had expired when it
-         * was appended, and is live. */
+        /* Only what is committed itself: a later entry may be below the window of a highest that had expired
+         * when it was appended, and is live. */
         if (slot->record_base < committed_end &&
             is_below_window(slot->sequence, find_head(&shard, slot->producer)->packed))
             continue;

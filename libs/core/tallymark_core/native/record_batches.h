@@ -7,7 +7,8 @@
 enum { ALL_ACCEPTED = -1, RECORD_MALFORMED = -2 }; /* stand in place of the position of verdicts */
 
 /* Place an event batch's columns. Return the position of its verdicts, ALL_ACCEPTED or RECORD_MALFORMED. */
-static inline int64_t open_record(const uint8_t *data, int64_t size, const tm_record *record, tm_columns *columns) {
+static inline int64_t open_record(
+    const uint8_t *data, int64_t size, const tm_record *record, tm_columns *columns) {
     if (record->length < BATCH_PREFIX_BYTES || record->body < 0 || record->body > size - record->length)
         return RECORD_MALFORMED;
     const uint8_t *prefix = data + record->body;

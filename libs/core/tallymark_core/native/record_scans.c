@@ -1,23 +1,24 @@
 /* Scans over the raw events of many records at once.
  *
- * A call covers a run of event batches in one buffer, so that Python costs time for each run, not for each event. A scan
- * reads a record's header, its metric table and its account column; and only for the remaining events their verdicts, times,
- * properties and values. It resolves each property set of a record once.
+ * A call covers a run of event batches in one buffer, so that Python costs time for each run, not for each
+ * event. A scan reads a record's header, its metric table and its account column; and only for the remaining
+ * events their verdicts, times, properties and values. It resolves each property set of a record once.
  */
 #include "calendar.h"
 #include "record_batches.h"
 #include "scan_rows.h"
 
-/* Mark which entries of the metric table are `code`; an empty code is every metric. The table may name a code twice. */
+/* Mark which entries of the metric table are `code`; an empty code is every metric. The table may name a code
+ * twice. */
 typedef enum { MATCHES_NONE, MATCHES_SOME, MATCHES_ALL } matches;
 
-static matches match_metrics(
-    const uint8_t *data, const tm_columns *columns, const uint8_t *code, int64_t code_length, uint8_t *match) {
+static matches match_metrics(const uint8_t *data, const tm_columns *columns, const uint8_t *code,
+    int64_t code_length, uint8_t *match) {
     int64_t entries = columns->encoding[COLUMN_METRIC] == ABSENT ? 1 : columns->metrics, found = 0;
     for (int64_t k = 0; k < entries; k++) {
         span entry = metric_code_of(data, columns, k);
-        match[k] = code_length == 0 ||
-                   (entry.end - entry.start == code_length && equal_bytes(data + entry.start, code, code_length));
+        match[k] = code_length == 0 || (entry.end - entry.start == code_length &&
+                                           equal_bytes(data + entry.start, code, code_length));
         found += match[k];
     }
     return found == 0 ? MATCHES_NONE : found == entries ? MATCHES_ALL : MATCHES_SOME;
@@ -35,8 +36,8 @@ static inline uint8_t verdict_at(const uint8_t *data, int64_t verdicts, int64_t 
 }
 
 /* Return whether a scan counts an event: an accepted one of a metric in `match`. */
-static inline bool is_counted(
-    const uint8_t *data, const tm_columns *columns, int64_t verdicts, matches found, const uint8_t *match, int64_t i) {
+static inline bool is_counted(const uint8_t *data, const tm_columns *columns, int64_t verdicts, matches found,
+    const uint8_t *match, int64_t i) {
     if (found == MATCHES_SOME && !match[metric_of(data, columns, i)]) return false;
     return verdict_at(data, verdicts, i) == ACCEPTED;
 }
@@ -44,8 +45,8 @@ static inline bool is_counted(
 /* ---------------------------------------------------------------- totals */
 
 /* Return the scan's status after the `i`-th event of a record was added; its group is looked up in `memo`. */
-static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_columns *columns, const tm_record *record,
-    int64_t i, int64_t *memo, int64_t *interval) {
+static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_columns *columns,
+    const tm_record *record, int64_t i, int64_t *memo, int64_t *interval) {
     int64_t time = time_of(data, columns, i, record->append_ns);
     int64_t offset = record->base_offset + i;
     uint64_t account = account_of(data, columns, i);
@@ -56,7 +57,8 @@ static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_colu
         int64_t properties = properties_of(data, columns, i);
         group = memo[properties];
         if (group == GROUP_UNKNOWN) {
-            group = resolve_group(scan, data, property_set_of(data, columns, properties), record->base_offset);
+            group =
+                resolve_group(scan, data, property_set_of(data, columns, properties), record->base_offset);
             if (group == GROUPS_FULL) return SCAN_NEEDS_GROUPS;
             if (group == VALUES_FULL) return SCAN_NEEDS_VALUES;
             memo[properties] = group;
@@ -90,7 +92,8 @@ int64_t tm_scan_totals(const tm_scan *scan, const uint8_t *data, int64_t size, c
         if (verdicts == RECORD_MALFORMED) return SCAN_MALFORMED;
         matches found = match_metrics(data, &columns, code, code_length, match);
         if (found == MATCHES_NONE) continue;
-        for (int64_t k = 0; scan->dimension_count > 0 && k <= columns.property_sets; k++) memo[k] = GROUP_UNKNOWN;
+        for (int64_t k = 0; scan->dimension_count > 0 && k <= columns.property_sets; k++)
+            memo[k] = GROUP_UNKNOWN;
         for (; i < columns.events; i++) {
             if (!scan->request->all_accounts) i = next_of_account(data, &columns, i, scan->request->account);
             if (i >= columns.events) break;
@@ -109,8 +112,8 @@ int64_t tm_scan_totals(const tm_scan *scan, const uint8_t *data, int64_t size, c
 /* ---------------------------------------------------------------- single events */
 
 int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
-    const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match, tm_hit *hits, int64_t room,
-    tm_scan_state *state) {
+    const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match, tm_hit *hits,
+    int64_t room, tm_scan_state *state) {
     for (int64_t r = state->record; r < record_count; r++) {
         int64_t i = max_i64(state->event, choice->first_offset - records[r].base_offset);
         state->record = r;
@@ -123,7 +126,8 @@ int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *rec
         for (; i < columns.events; i++) {
             if (!choice->all_accounts) i = next_of_account(data, &columns, i, choice->account);
             if (i >= columns.events) break;
-            if (!is_counted(data, &columns, choice->with_refused ? ALL_ACCEPTED : verdicts, found, match, i)) continue;
+            if (!is_counted(data, &columns, choice->with_refused ? ALL_ACCEPTED : verdicts, found, match, i))
+                continue;
             if (choice->only_refused && verdict_at(data, verdicts, i) == ACCEPTED) continue;
             int64_t time = time_of(data, &columns, i, records[r].append_ns);
             if (time < choice->start || time >= choice->end) continue;
@@ -139,8 +143,8 @@ int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *rec
     return SCAN_DONE;
 }
 
-void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *records, const tm_hit *hits, int64_t count,
-    tm_event_parts *events) {
+void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *records, const tm_hit *hits,
+    int64_t count, tm_event_parts *events) {
     tm_columns columns = {0};
     int64_t opened = -1; /* a hit's record is sound: the scan that found the hit has opened it */
     int64_t verdicts = ALL_ACCEPTED;
@@ -185,7 +189,8 @@ static int64_t position_of(
 }
 
 void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
-    int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count, int64_t *found) {
+    int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count,
+    int64_t *found) {
     enum { REMEMBERED = 256 }; /* most events share their set with an earlier one */
     int64_t earlier[REMEMBERED] = {0};
     for (int64_t i = 0; i < count; i++) {
@@ -198,16 +203,18 @@ void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t coun
         found[i] = 0;
         for (int64_t at = sets[i].start; at < sets[i].end;) {
             property one = property_at(data, at);
-            if (one.key.end - one.key.start == key_length && equal_bytes(data + one.key.start, key, key_length))
-                found[i] =
-                    position_of(data + one.value.start, one.value.end - one.value.start, texts, values, value_count);
+            if (one.key.end - one.key.start == key_length &&
+                equal_bytes(data + one.key.start, key, key_length))
+                found[i] = position_of(
+                    data + one.value.start, one.value.end - one.value.start, texts, values, value_count);
             at = one.value.end;
         }
     }
 }
 
 int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
-    const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match, int64_t *counts) {
+    const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match,
+    int64_t *counts) {
     for (int64_t r = 0; r < record_count; r++) {
         tm_columns columns;
         int64_t verdicts = open_record(data, size, &records[r], &columns);
@@ -244,7 +251,8 @@ static void plan_bucket(const tm_schemas *schemas, int64_t metric, tm_interval b
         tm_interval first_day = day_of(schemas, metric, first), last_day = day_of(schemas, metric, last - 1);
         bool cuts_first = bucket.start > first_day.start && bucket.start > events.start;
         bool cuts_last = bucket.end < last_day.end && bucket.end < events.end;
-        tm_interval days = {cuts_first ? first_day.end : first_day.start, cuts_last ? last_day.start : last_day.end};
+        tm_interval days = {
+            cuts_first ? first_day.end : first_day.start, cuts_last ? last_day.start : last_day.end};
         if (days.start < days.end) {
             plan->days = days;
             if (days.start > first_day.start) plan->head = (tm_interval){first, days.start};
@@ -258,6 +266,6 @@ static void plan_bucket(const tm_schemas *schemas, int64_t metric, tm_interval b
 void tm_plan_buckets(const tm_schemas *schemas, int64_t metric, const int64_t *starts, const int64_t *ends,
     int64_t count, int64_t low, int64_t high, bool use_period, bool use_days, tm_bucket_plan *plans) {
     for (int64_t i = 0; i < count; i++)
-        plan_bucket(schemas, metric, (tm_interval){starts[i], ends[i]}, (tm_interval){low, high}, use_period, use_days,
-            &plans[i]);
+        plan_bucket(schemas, metric, (tm_interval){starts[i], ends[i]}, (tm_interval){low, high}, use_period,
+            use_days, &plans[i]);
 }

@@ -1,7 +1,8 @@
-/* Cells and entries of sets that a leader has counted again, without the events that corrections have taken out.
+/* Cells and entries of sets that a leader has counted again, without the events that corrections have taken
+ * out.
  *
- * A recount has no event that the fold lacks. So it changes cells and entries, and makes none but level cells. A cell may be
- * left without events.
+ * A recount has no event that the fold lacks. So it changes cells and entries, and makes none but level
+ * cells. A cell may be left without events.
  */
 #include "levels.h"
 #include "units.h"
@@ -36,7 +37,8 @@ int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count, con
 
 void tm_replace_members(const tm_counted_member *members, int64_t count, const tm_fold *fold) {
     for (const tm_counted_member *counted = members; counted < members + count; counted++) {
-        const tm_cell *cell = cell_named(fold, counted->account, counted->start, cell_key(counted->metric, PERIOD));
+        const tm_cell *cell =
+            cell_named(fold, counted->account, counted->start, cell_key(counted->metric, PERIOD));
         if (!cell) continue;
         int64_t owner = cell - fold->cells;
         uint64_t hash = member_hash(owner, counted->lo, counted->hi, fold->seed);

@@ -1,9 +1,11 @@
-/* What a leader looks up while its store's memory is nearly full: whether an event brings a new value, and which accounts exist. */
+/* What a leader looks up while its store's memory is nearly full: whether an event brings a new value, and
+ * which accounts exist. */
 #include "calendar.h"
 #include "dimensions.h"
 #include "units.h"
 
-/* Return how many values a property set has of dimensions without declared values; -1 if one of these values is new. */
+/* Return how many values a property set has of dimensions without declared values; -1 if one of these values
+ * is new. */
 static int64_t count_known_values(
     const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *data, span set) {
     int64_t count = 0;
@@ -14,8 +16,10 @@ static int64_t count_known_values(
         for (int64_t owner = metric * DIMENSIONS_MAX; owner < metric * DIMENSIONS_MAX + width; owner++) {
             const tm_dimension *dimension = &dimensions->dimensions[owner];
             if (!dimension->any || dimension->key_end - dimension->key_start != key_length) continue;
-            if (!equal_bytes(dimensions->pool + dimension->key_start, data + found.key.start, key_length)) continue;
-            if (tm_find_value(dimensions, data + found.value.start, found.value.end - found.value.start, owner) < 0)
+            if (!equal_bytes(dimensions->pool + dimension->key_start, data + found.key.start, key_length))
+                continue;
+            if (tm_find_value(
+                    dimensions, data + found.value.start, found.value.end - found.value.start, owner) < 0)
                 return -1;
             count++;
         }
@@ -27,7 +31,8 @@ static int64_t count_known_values(
 static bool has_new_member(const uint8_t *data, const tm_columns *columns, int64_t event, int64_t metric,
     int64_t append_ns, const tm_schemas *schemas, const tm_fold *fold) {
     int64_t time = time_of(data, columns, event, append_ns);
-    if (time < 0 || time > append_ns + TIME_FUTURE_NS_MAX) return false; /* the event is refused for its time */
+    if (time < 0 || time > append_ns + TIME_FUTURE_NS_MAX)
+        return false; /* the event is refused for its time */
     uint64_t account = account_of(data, columns, event);
     int64_t start = period_of(schemas, metric, time).start, key = cell_key(metric, PERIOD);
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
@@ -36,22 +41,24 @@ static bool has_new_member(const uint8_t *data, const tm_columns *columns, int64
     return find_member(fold, member_hash(row, value.lo, value.hi, fold->seed), row, value) == NULL;
 }
 
-void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots, int64_t append_ns,
-    const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold, bool with_combinations,
-    bool with_sets, bool *is_new) {
+void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+    int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold,
+    bool with_combinations, bool with_sets, bool *is_new) {
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t metric = slots[metric_of(data, columns, i)];
         if (metric < 0 || metric >= schemas->count) continue;
         int64_t width = schemas->metrics[metric].dimensions;
         span set = property_set_of(data, columns, properties_of(data, columns, i));
-        if (schemas->metrics[metric].aggregation == AGGREGATION_COUNT_UNIQUE) { /* it numbers no dimension values */
+        if (schemas->metrics[metric].aggregation ==
+            AGGREGATION_COUNT_UNIQUE) { /* it numbers no dimension values */
             is_new[i] = with_sets && has_new_member(data, columns, i, metric, append_ns, schemas, fold);
             continue;
         }
         int64_t known = count_known_values(dimensions, metric, width, data, set);
         /* With only one such value, the declared values bound the number of combinations. */
-        is_new[i] = known < 0 || (known > 1 && with_combinations &&
-                                     resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) < 0);
+        is_new[i] =
+            known < 0 || (known > 1 && with_combinations &&
+                             resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) < 0);
     }
 }
 

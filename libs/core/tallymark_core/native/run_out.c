@@ -1,7 +1,7 @@
 /* Draws an account's pace from its balances, forward in time (ADR 57).
  *
- * Each step lasts until the next reset, expiry or start of a grant. The steps don't depend on the month's end, so the
- * list of customers, which asks for no month, finds the same date as an entitlement.
+ * Each step lasts until the next reset, expiry or start of a grant. The steps don't depend on the month's
+ * end, so the list of customers, which asks for no month, finds the same date as an entitlement.
  */
 #include "run_out.h"
 
@@ -28,7 +28,8 @@ typedef struct {
 
 bool is_default_replaced(const tm_balance *balances, int64_t count, int64_t time) {
     for (const tm_balance *one = balances; one < balances + count; one++)
-        if (one->kind != EVERY_DEFAULT && takes_place_of_default(one->kind) && is_usable(one, time, false)) return true;
+        if (one->kind != EVERY_DEFAULT && takes_place_of_default(one->kind) && is_usable(one, time, false))
+            return true;
     return false;
 }
 
@@ -41,12 +42,15 @@ static bool lasts(const tm_balance *one, int64_t amount, const tm_forecast *pace
 static void reset(tm_balance *one) {
     static const int64_t utc[] = {0, 0};
     int64_t length = ONE_DAY_NS;
-    if (one->every != EVERY_DAY) { /* east of Greenwich, a month begins up to 14 hours before the month of UTC */
-        tm_interval like = local_months(utc, one->ends_ns + ONE_SECOND_NS * 14 * 3600, one->every == EVERY_YEAR);
+    if (one->every !=
+        EVERY_DAY) { /* east of Greenwich, a month begins up to 14 hours before the month of UTC */
+        tm_interval like =
+            local_months(utc, one->ends_ns + ONE_SECOND_NS * 14 * 3600, one->every == EVERY_YEAR);
         length = max_i64(like.end - like.start, length);
     }
     int64_t carried = one->rollover_max == UNLIMITED ? one->left : min_i64(one->left, one->rollover_max);
-    one->left = one->next_amount == UNLIMITED ? UNLIMITED : clamped((wide)one->next_amount + max_i64(carried, 0));
+    one->left =
+        one->next_amount == UNLIMITED ? UNLIMITED : clamped((wide)one->next_amount + max_i64(carried, 0));
     one->overage = 0;
     one->ends_ns += min_i64(length, one->expires_ns - one->ends_ns);
 }
@@ -103,8 +107,10 @@ static void draw(tm_balance *balances, int64_t count, const step *during, wide u
     }
 }
 
-/* Usage comes in bursts, so the hour of the day says nothing about a daily allowance that covers a whole day's usage. */
-static int64_t earliest_date(const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
+/* Usage comes in bursts, so the hour of the day says nothing about a daily allowance that covers a whole
+ * day's usage. */
+static int64_t earliest_date(
+    const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
     bool is_replaced = is_default_replaced(balances, count, now);
     for (const tm_balance *one = balances; one < balances + count; one++)
         if (one->every == EVERY_DAY && one->left > 0 && is_usable(one, now, is_replaced) &&
@@ -113,14 +119,15 @@ static int64_t earliest_date(const tm_balance *balances, int64_t count, int64_t 
     return now;
 }
 
-void draw_pace(
-    tm_balance *balances, int64_t count, int64_t now, int64_t month_end_ns, bool wants_date, tm_forecast *found) {
+void draw_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_end_ns, bool wants_date,
+    tm_forecast *found) {
     int64_t earliest_ns = earliest_date(balances, count, now, found);
     int64_t origin = now - now % ONE_SECOND_NS, span_ns = found->days * ONE_DAY_NS;
     int64_t horizon = origin + min_i64(DAYS_AHEAD_MAX * ONE_DAY_NS, TIME_END - ONE_DAY_NS - origin);
     int64_t time = now, windows_end = 0;
     wide wanted = 0, refused = 0; /* from `origin` until `time`; of the month */
-    wide in_month = month_end_ns > now ? ((wide)found->cost * (month_end_ns - origin) + span_ns / 2) / span_ns : 0;
+    wide in_month =
+        month_end_ns > now ? ((wide)found->cost * (month_end_ns - origin) + span_ns / 2) / span_ns : 0;
     for (bool had_credits = false; found->steps < STEPS_MAX && time < horizon; found->steps++) {
         wants_date &= time == now || had_credits || time < windows_end;
         if (!wants_date && time >= month_end_ns) break;

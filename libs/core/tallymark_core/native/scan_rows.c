@@ -7,7 +7,8 @@
 
 enum { SEARCH_BLOCK = 256 };
 
-/* Whether a number may be among some numbers. Halves are compared, since processors without AVX2 compare whole numbers slowly. */
+/* Whether a number may be among some numbers. Halves are compared, since processors without AVX2 compare
+ * whole numbers slowly. */
 static bool may_have(const uint8_t *numbers, int64_t count, uint64_t number) {
     uint32_t hits = 0, low = (uint32_t)number;
     for (int64_t i = 0; i < count; i++) hits += get_u32(numbers + 8 * i) == low;
@@ -16,8 +17,8 @@ static bool may_have(const uint8_t *numbers, int64_t count, uint64_t number) {
 
 int64_t next_equal(const uint8_t *numbers, int64_t i, int64_t count, uint64_t number) {
     while (i < count) {
-        /* A loop without exits is vectorised; which of the block's numbers it was is asked where there may be one. Blocks begin
-         * at multiples so that a resumed scan reads a block's rest and no more. */
+        /* A loop without exits is vectorised; which of the block's numbers it was is asked where there may be
+         * one. Blocks begin at multiples so that a resumed scan reads a block's rest and no more. */
         int64_t stop = min_i64(count, (i / SEARCH_BLOCK + 1) * SEARCH_BLOCK);
         if (may_have(numbers + 8 * i, stop - i, number)) {
             while (i < stop && get_u64(numbers + 8 * i) != number) i++;
@@ -159,7 +160,8 @@ static uint64_t unique_hash(int64_t row, uint64_t lo, uint64_t hi) {
     return mix64(mix64(lo ^ mix64(hi)) + (uint64_t)row * TM_GOLDEN);
 }
 
-void add_unique(const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation) {
+void add_unique(
+    const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation) {
     const tm_scan_request *request = scan->request;
     if (request->pass == 0) row->count++;
     if (request->passes > 1) {
@@ -198,7 +200,8 @@ void tm_index_scan_rows(const tm_scan_row *rows, int64_t count, int32_t *index, 
 
 void tm_index_scan_groups(
     const int64_t *groups, int64_t count, int64_t row_width, int64_t width, int32_t *index, int64_t size) {
-    for (int64_t i = 0; i < count; i++) place_number(index, size, group_hash(groups + i * row_width, width), i);
+    for (int64_t i = 0; i < count; i++)
+        place_number(index, size, group_hash(groups + i * row_width, width), i);
 }
 
 void tm_index_scan_values(
@@ -210,7 +213,8 @@ void tm_index_scan_values(
     }
 }
 
-void tm_move_scan_uniques(const tm_scan_unique *old, int64_t old_room, tm_scan_unique *uniques, int64_t room) {
+void tm_move_scan_uniques(
+    const tm_scan_unique *old, int64_t old_room, tm_scan_unique *uniques, int64_t room) {
     for (int64_t i = 0; i < old_room; i++) {
         if (old[i].state == UNIQUE_FREE) continue;
         int64_t slot = (int64_t)(unique_hash(old[i].row, old[i].lo, old[i].hi) & (uint64_t)(room - 1));
@@ -222,8 +226,8 @@ void tm_move_scan_uniques(const tm_scan_unique *old, int64_t old_room, tm_scan_u
 /* ---------------------------------------------------------------- rankings */
 
 static wide total_of_row(const tm_scan_row *row, int64_t aggregation) {
-    return rank_of(
-        aggregation, (figures){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
+    return rank_of(aggregation,
+        (figures){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
 }
 
 /* Whether row a ranks before row b: a larger total, or the lower account id. */

@@ -1,9 +1,9 @@
 /* The rows that a scan over raw events adds up: one for each (bucket, account, group).
  *
- * A group has one code for each grouped dimension: CODE_MISSING, CODE_OTHER, or CODE_VALUES plus the number of a value. A
- * COUNT_UNIQUE metric has a second table, from (row, value) to the operation that counts. Where a table is full, a scan
- * returns a SCAN_NEEDS_ status and has changed nothing for the event at hand; `tm_scan_state` says where to go on once the
- * caller has made room.
+ * A group has one code for each grouped dimension: CODE_MISSING, CODE_OTHER, or CODE_VALUES plus the number
+ * of a value. A COUNT_UNIQUE metric has a second table, from (row, value) to the operation that counts. Where
+ * a table is full, a scan returns a SCAN_NEEDS_ status and has changed nothing for the event at hand;
+ * `tm_scan_state` says where to go on once the caller has made room.
  */
 #ifndef TM_SCAN_ROWS_H
 #define TM_SCAN_ROWS_H
@@ -11,13 +11,19 @@
 #include "columns.h"
 #include "event_order.h"
 
-enum { GROUP_REFUSED = -1, GROUP_UNKNOWN = -2, GROUPS_FULL = -3, VALUES_FULL = -4 }; /* stand in place of a group */
+enum {
+    GROUP_REFUSED = -1,
+    GROUP_UNKNOWN = -2,
+    GROUPS_FULL = -3,
+    VALUES_FULL = -4
+}; /* stand in place of a group */
 
 static inline event_order scan_order(const tm_scan *scan) {
     return (event_order){scan->request->ordered_from, scan->request->ordered_since};
 }
 
-/* Return which of the scan's intervals, sorted and disjoint, holds an instant; -1 if none does. `last` is tried first. */
+/* Return which of the scan's intervals, sorted and disjoint, holds an instant; -1 if none does. `last` is
+ * tried first. */
 static inline int64_t interval_with(const tm_scan *scan, int64_t time, int64_t last) {
     if (last < scan->interval_count && scan->starts[last] <= time && time < scan->ends[last]) return last;
     int64_t low = 0, high = scan->interval_count;
@@ -38,7 +44,8 @@ static inline int64_t bucket_in_spans(const tm_scan *scan, uint64_t account, int
     if (account < spans[low].account || account > spans[high].account) return -1;
     while (low < high) {
         int64_t middle = (low + high) >> 1;
-        if (spans[middle].account < account || (spans[middle].account == account && spans[middle].end <= time))
+        if (spans[middle].account < account ||
+            (spans[middle].account == account && spans[middle].end <= time))
             low = middle + 1;
         else
             high = middle;
@@ -73,7 +80,8 @@ static inline bool is_skipped(const tm_scan *scan, int64_t offset) {
 }
 
 static inline bool needs_uniques(const tm_scan *scan) {
-    return scan->request->aggregation == SCAN_UNIQUES && 4 * (scan->state->uniques + 1) > 3 * scan->unique_room;
+    return scan->request->aggregation == SCAN_UNIQUES &&
+           4 * (scan->state->uniques + 1) > 3 * scan->unique_room;
 }
 
 /* Return the group of a property set, GROUP_REFUSED if a filter refuses it, or what is full. */
@@ -107,7 +115,9 @@ static inline int64_t time_in_rows(const tm_scan *scan, int64_t time, int64_t of
 /* Add an event to a row; `time` comes from `time_in_rows`. */
 void add_to_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64_t time, int64_t offset);
 
-/* Add an operation on a set's value, unless it is another pass's turn or a later operation has taken effect. */
-void add_unique(const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation);
+/* Add an operation on a set's value, unless it is another pass's turn or a later operation has taken effect.
+ */
+void add_unique(
+    const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation);
 
 #endif

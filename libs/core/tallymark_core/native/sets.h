@@ -1,7 +1,8 @@
 /* The sets of COUNT_UNIQUE metrics: from (period cell, value) to the operation that counts.
  *
- * Of several operations on one value in one period the latest one counts, in the order of event_order.h. ADD and NONE
- * make the value a member, REMOVE doesn't. A removed value keeps its entry, because an older ADD may still arrive.
+ * Of several operations on one value in one period the latest one counts, in the order of event_order.h. ADD
+ * and NONE make the value a member, REMOVE doesn't. A removed value keeps its entry, because an older ADD may
+ * still arrive.
  */
 #ifndef TM_SETS_H
 #define TM_SETS_H

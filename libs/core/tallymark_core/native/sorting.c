@@ -22,7 +22,8 @@ bool tm_order_by(const uint64_t *key, int64_t count, int64_t bits, int32_t *orde
             places[digit] = total;
             total += many;
         }
-        for (int64_t i = 0; i < count; i++) target[places[(key[source[i]] >> shift) & (DIGITS - 1)]++] = source[i];
+        for (int64_t i = 0; i < count; i++)
+            target[places[(key[source[i]] >> shift) & (DIGITS - 1)]++] = source[i];
         int32_t *sorted = target;
         target = source;
         source = sorted;
@@ -39,7 +40,8 @@ typedef struct {
     uint64_t time;
 } contender;
 
-/* Whether a run has its next row before another one has; where both are equal, the run with the lower number. */
+/* Whether a run has its next row before another one has; where both are equal, the run with the lower number.
+ */
 static inline bool comes_first(const contender *runs, int64_t a, int64_t b) {
     const contender *x = &runs[a], *y = &runs[b];
     if (y->left == 0) return true;
@@ -49,14 +51,16 @@ static inline bool comes_first(const contender *runs, int64_t a, int64_t b) {
     return x->time != y->time ? x->time < y->time : a < b;
 }
 
-static inline void read_keys(contender *run, const uint64_t *uid, const uint64_t *account, const uint64_t *time) {
+static inline void read_keys(
+    contender *run, const uint64_t *uid, const uint64_t *account, const uint64_t *time) {
     if (run->left == 0) return;
     run->uid = uid[run->row];
     run->account = account[run->row];
     run->time = time[run->row];
 }
 
-/* A loser tree: each row costs four comparisons among sixteen runs, and the compared keys lie side by side. */
+/* A loser tree: each row costs four comparisons among sixteen runs, and the compared keys lie side by side.
+ */
 int64_t tm_merge_runs(const uint64_t *uid, const uint64_t *account, const uint64_t *time, int64_t *at,
     const int64_t *ends, int64_t run_count, int32_t *order, int64_t count) {
     int64_t seats = 1;

@@ -1,8 +1,8 @@
 /* Splits chunks by partition and joins the parts into one payload for each partition.
  *
- * Three passes: the first finds each event's partition, the second counts what each payload needs, the third writes
- * all payloads side by side. A malformed chunk is left out whole. Payloads depend on nothing but the chunks and the
- * number of partitions.
+ * Three passes: the first finds each event's partition, the second counts what each payload needs, the third
+ * writes all payloads side by side. A malformed chunk is left out whole. Payloads depend on nothing but the
+ * chunks and the number of partitions.
  */
 #include <stdlib.h>
 
@@ -42,7 +42,8 @@ typedef struct {
     span *spans;      /* of each number */
     int32_t *numbers; /* of each entry of each chunk, chunk after chunk */
     int64_t known;
-    int32_t *places; /* [partition][number]: one plus the place in the partition's own table, 0 if it isn't there */
+    int32_t *places; /* [partition][number]: one plus the place in the partition's own table, 0 if it isn't
+                        there */
     int32_t *order;  /* [partition][place]: the number */
 } numbering;
 
@@ -122,8 +123,8 @@ static void end_numbering(numbering *table) {
     free(table->order);
 }
 
-static void number_entries(
-    numbering *table, const uint8_t *data, int64_t ends, int64_t content, int64_t count, int64_t base, uint64_t seed) {
+static void number_entries(numbering *table, const uint8_t *data, int64_t ends, int64_t content,
+    int64_t count, int64_t base, uint64_t seed) {
     for (int64_t k = 0; k < count; k++) {
         span entry = entry_of(data, ends, content, k);
         int64_t length = entry.end - entry.start;
@@ -137,7 +138,8 @@ static void number_entries(
                 break;
             }
             span known = table->spans[number];
-            if (known.end - known.start == length && equal_bytes(data + known.start, data + entry.start, length)) {
+            if (known.end - known.start == length &&
+                equal_bytes(data + known.start, data + entry.start, length)) {
                 table->numbers[base + k] = number;
                 break;
             }
@@ -146,7 +148,8 @@ static void number_entries(
 }
 
 /* Return one plus the place of a number in a partition's own table; the first use gives it the next place. */
-static inline int64_t use_entry(numbering *table, int64_t partition, int64_t number, int64_t *count, int64_t *bytes) {
+static inline int64_t use_entry(
+    numbering *table, int64_t partition, int64_t number, int64_t *count, int64_t *bytes) {
     int32_t *place = &table->places[partition * table->known + number];
     if (*place == 0) {
         table->order[partition * table->known + *count] = (int32_t)number;
@@ -187,7 +190,8 @@ static void note_column(split *s, int64_t c, int column) {
         return;
     }
     int64_t undecided = 0;
-    for (int64_t p = 0; p < s->partitions; p++) undecided += counts[p] > 0 && s->plans[p].encoding[column] != PLAIN;
+    for (int64_t p = 0; p < s->partitions; p++)
+        undecided += counts[p] > 0 && s->plans[p].encoding[column] != PLAIN;
     const uint16_t *part = s->part + s->firsts[c];
     for (int64_t i = 0; i < columns->events && undecided > 0; i++) {
         payload_plan *plan = &s->plans[part[i]];
@@ -234,7 +238,8 @@ static void count_sets(split *s, int64_t c) {
         return;
     }
     const uint16_t *part = s->part + s->firsts[c];
-    for (int64_t i = 0; i < columns->events; i++) note_set(s, part[i], properties_of(s->data, columns, i), numbers);
+    for (int64_t i = 0; i < columns->events; i++)
+        note_set(s, part[i], properties_of(s->data, columns, i), numbers);
 }
 
 static void count_texts(split *s, int64_t c) {
@@ -298,7 +303,8 @@ static void write_head(const split *s, int64_t p, uint8_t *out) {
     const payload_plan *plan = &s->plans[p];
     uint8_t *header = out + plan->start;
     uint32_t encodings = 0;
-    for (int column = 0; column < COLUMNS; column++) encodings |= (uint32_t)plan->encoding[column] << (4 * column);
+    for (int column = 0; column < COLUMNS; column++)
+        encodings |= (uint32_t)plan->encoding[column] << (4 * column);
     put_u32(header, PAYLOAD_MAGIC);
     put_u32(header + 4, (uint32_t)(plan->end - plan->start));
     put_u32(header + 8, (uint32_t)plan->events);
@@ -319,8 +325,10 @@ static void write_head(const split *s, int64_t p, uint8_t *out) {
             memcpy(out + plan->at[column], &plan->constant[column], (size_t)COLUMN_WIDTH[column]);
 }
 
-/* Add a chunk to the chunk table of each payload that has events of it. `facts` gets the chunk and its count. */
-static void write_entries(split *s, int64_t c, const int64_t *bounds, uint8_t *out, int64_t *facts, int64_t entries) {
+/* Add a chunk to the chunk table of each payload that has events of it. `facts` gets the chunk and its count.
+ */
+static void write_entries(
+    split *s, int64_t c, const int64_t *bounds, uint8_t *out, int64_t *facts, int64_t entries) {
     const uint8_t *chunk = s->data + bounds[c];
     for (int64_t p = 0; p < s->partitions; p++) {
         int64_t count = s->counts[c * s->partitions + p];
@@ -425,8 +433,8 @@ static void *zeros(int64_t count, size_t size) {
     return calloc((size_t)count + 1, size);
 }
 
-/* Check the chunks, and find each event's partition. Return the number of entries in all chunk tables, -1 for lack of
- * memory. */
+/* Check the chunks, and find each event's partition. Return the number of entries in all chunk tables, -1 for
+ * lack of memory. */
 static int64_t begin_split(split *s, int64_t size, const int64_t *bounds, uint16_t *part, uint64_t seed) {
     s->columns = zeros(s->chunks, sizeof *s->columns);
     s->status = zeros(6 * s->chunks + 1, sizeof *s->status);
@@ -465,13 +473,14 @@ static int64_t begin_split(split *s, int64_t size, const int64_t *bounds, uint16
             s->plans[p].chunks += s->counts[c * s->partitions + p] > 0;
             entries += s->counts[c * s->partitions + p] > 0;
         }
-        number_entries(&s->metric_table, s->data, columns->metric_ends, columns->metric_bytes, columns->metrics,
-            s->metrics[c], seed);
+        number_entries(&s->metric_table, s->data, columns->metric_ends, columns->metric_bytes,
+            columns->metrics, s->metrics[c], seed);
         if (columns->encoding[COLUMN_PROPERTIES] != ABSENT)
             number_entries(&s->set_table, s->data, columns->property_ends, columns->property_bytes,
                 columns->property_sets, s->sets[c], seed);
     }
-    bool has_places = begin_places(&s->metric_table, s->partitions) && begin_places(&s->set_table, s->partitions);
+    bool has_places =
+        begin_places(&s->metric_table, s->partitions) && begin_places(&s->set_table, s->partitions);
     return has_places ? entries : -1;
 }
 
@@ -546,10 +555,10 @@ int64_t tm_split_chunks(const uint8_t *data, int64_t size, const int64_t *bounds
     return result;
 }
 
-int64_t tm_split_few(
-    const tm_splitter *splitter, const uint8_t *data, int64_t size, const int64_t *bounds, int64_t chunk_count) {
+int64_t tm_split_few(const tm_splitter *splitter, const uint8_t *data, int64_t size, const int64_t *bounds,
+    int64_t chunk_count) {
     const int64_t whole[] = {0, size};
     if (!bounds) chunk_count = 1;
-    return tm_split_chunks(data, size, bounds ? bounds : whole, chunk_count, splitter->partition_count, splitter->seed,
-        splitter->facts, splitter->part, splitter->out, splitter->out_size);
+    return tm_split_chunks(data, size, bounds ? bounds : whole, chunk_count, splitter->partition_count,
+        splitter->seed, splitter->facts, splitter->part, splitter->out, splitter->out_size);
 }

@@ -1,8 +1,9 @@
 /* A digest of the fold's logical state, for comparing replicas.
  *
- * Every item (cell, set entry, threshold, alert record) is hashed by its meaning (account, metric uid, times, dimension
- * values), never by row or combination numbers. The item hashes are added up, so neither order nor the layout of hash tables
- * counts. The digest finds defects; it doesn't protect against somebody who wants two states to look alike.
+ * Every item (cell, set entry, threshold, alert record) is hashed by its meaning (account, metric uid, times,
+ * dimension values), never by row or combination numbers. The item hashes are added up, so neither order nor
+ * the layout of hash tables counts. The digest finds defects; it doesn't protect against somebody who wants
+ * two states to look alike.
  */
 #include "dimensions.h"
 #include "sets.h"
@@ -26,7 +27,8 @@ static uint64_t combination_digest(const tm_dimensions *dimensions, uint32_t num
             hash = join(hash, (uint64_t)(int64_t)code);
         } else {
             const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
-            hash = hash_bytes(dimensions->pool + value->start, value->end - value->start, join(hash, CODE_VALUES));
+            hash = hash_bytes(
+                dimensions->pool + value->start, value->end - value->start, join(hash, CODE_VALUES));
         }
     }
     return mix64(hash);
@@ -69,7 +71,8 @@ static uint64_t digest_alert(const tm_alert *alert, int64_t number, const uint64
 uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids) {
     uint64_t total = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++)
-        if (fold->cells[row].key != FREE_CELL) total += digest_cell(fold, dimensions, uids, &fold->cells[row]);
+        if (fold->cells[row].key != FREE_CELL)
+            total += digest_cell(fold, dimensions, uids, &fold->cells[row]);
     for (int64_t row = 0; row < fold->counters->members; row++)
         if (!is_free_member(&fold->members[row])) total += digest_member(fold, uids, &fold->members[row]);
     for (int64_t row = 0; row < fold->counters->alerts; row++)

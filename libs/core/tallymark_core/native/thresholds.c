@@ -9,14 +9,15 @@ static const tm_total NEVER_FIRES = {UINT64_MAX, INT64_MAX};
 static void renew_rows(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count) {
     int64_t had = cell->thresholds, old = (int64_t)cell->threshold_row - 1;
     int64_t first = new_threshold_rows(fold, count);
-    for (int64_t t = 0; t < count; t++) fold->rows[first + t] = t < had ? fold->rows[old + t] : thresholds[t].value;
+    for (int64_t t = 0; t < count; t++)
+        fold->rows[first + t] = t < had ? fold->rows[old + t] : thresholds[t].value;
     if (had > 0) free_threshold_rows(fold, old, had);
     cell->threshold_row = (uint32_t)(first + 1);
     cell->thresholds = (uint8_t)count;
 }
 
-void check_thresholds(
-    const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count, wide aggregate, crossing event) {
+void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count,
+    wide aggregate, crossing event) {
     if (cell->thresholds != count) renew_rows(fold, cell, thresholds, count);
     tm_total *rows = &fold->rows[(int64_t)cell->threshold_row - 1];
     for (int64_t t = 0; t < count; t++) {
@@ -57,7 +58,8 @@ static int64_t number_under(const uint8_t *data, span set, const char *key) {
     for (int64_t position = set.start; position < set.end;) {
         property found = property_at(data, position);
         position = found.value.end;
-        if (found.key.end - found.key.start != length || memcmp(data + found.key.start, key, (size_t)length) != 0)
+        if (found.key.end - found.key.start != length ||
+            memcmp(data + found.key.start, key, (size_t)length) != 0)
             continue;
         uint64_t number = 0;
         for (int64_t at = found.value.start; at < found.value.end; at++)
@@ -67,8 +69,8 @@ static int64_t number_under(const uint8_t *data, span set, const char *key) {
     return 0;
 }
 
-void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data, const tm_columns *columns,
-    int64_t event, crossing at) {
+void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data,
+    const tm_columns *columns, int64_t event, crossing at) {
     span set = property_set_of(data, columns, properties_of(data, columns, event));
     int64_t percent = number_under(data, set, "percent"), label = number_under(data, set, "cap");
     int64_t runs_out = number_under(data, set, "runs_out_ns"), below = number_under(data, set, "below");

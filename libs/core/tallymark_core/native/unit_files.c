@@ -1,12 +1,13 @@
 /* Making files of units: sorted records are packed into blocks, and files are merged.
  *
- * The blocks are followed by an index, the first unit of each block, and by a filter in which a unit sets six bits of a line.
+ * The blocks are followed by an index, the first unit of each block, and by a filter in which a unit sets six
+ * bits of a line.
  */
 #include "defects.h"
 #include "units.h"
 
-int64_t tm_gather_units(const tm_unit *units, const int64_t *order, int64_t first, int64_t end, const tm_cell *records,
-    tm_cell *out, int64_t room, int64_t *count) {
+int64_t tm_gather_units(const tm_unit *units, const int64_t *order, int64_t first, int64_t end,
+    const tm_cell *records, tm_cell *out, int64_t room, int64_t *count) {
     *count = 0;
     for (int64_t i = first; i < end; i++) {
         const tm_unit *unit = &units[order[i]];
@@ -76,7 +77,8 @@ int64_t tm_merge_units(const tm_unit_file *files, int64_t file_count, int64_t *c
             first = unit;
         }
         if (best < 0 || count + lengths[best] > room) return count;
-        for (int64_t j = 0; j < lengths[best]; j++) out[count++] = *record_of(&files[best], cursors[best] + j);
+        for (int64_t j = 0; j < lengths[best]; j++)
+            out[count++] = *record_of(&files[best], cursors[best] + j);
         for (int64_t f = 0; f < file_count; f++) {
             if (cursors[f] >= files[f].records) continue;
             if (!is_same_unit(name_of(record_of(&files[f], cursors[f])), first)) continue;

@@ -37,7 +37,8 @@ static bool passes_filter(const tm_unit_file *file, uint64_t hash) {
 void add_to_unit_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
     uint64_t *line = filter_line(filter, lines, hash);
     uint64_t bits = mix64(hash);
-    for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9) line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
+    for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
+        line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
 }
 
 bool may_have_unit(const tm_unit_file *file, tm_unit_name unit) {
@@ -60,12 +61,14 @@ int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit) {
 
 /* Return the first record that isn't before a unit; DAMAGED if a block on the way, or the index, is damaged.
  *
- * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it alone. */
+ * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it
+ * alone. */
 static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
     int64_t block = first_block_from(file, unit), low = 0;
     if (block > 0) { /* the unit may begin in the block before */
         low = (block - 1) * UNIT_BLOCK_RECORDS;
-        if (!is_sound(file, block - 1) || !is_unit_before(name_of(record_of(file, low)), unit)) return DAMAGED;
+        if (!is_sound(file, block - 1) || !is_unit_before(name_of(record_of(file, low)), unit))
+            return DAMAGED;
         int64_t end = min_i64(low + UNIT_BLOCK_RECORDS, file->records), high = end;
         while (low < high) {
             int64_t middle = (low + high) >> 1;
@@ -84,7 +87,8 @@ int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind) {
 }
 
 /* Search the files of a range, as `find_filed_unit` does. */
-static int64_t search_files(const tm_unit_file *files, tm_interval range, tm_unit_name unit, int64_t *record) {
+static int64_t search_files(
+    const tm_unit_file *files, tm_interval range, tm_unit_name unit, int64_t *record) {
     for (int64_t number = range.start; number < range.end; number++) {
         int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? range.start + range.end - 1 - number : number;
         const tm_unit_file *file = &files[f];
@@ -105,7 +109,8 @@ tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name
     while (low < high) {
         int64_t middle = (low + high) >> 1;
         const tm_unit_file *file = &files[middle];
-        if (file->month_kind == kind ? file->month_end <= unit.start : file->month_kind != 0 && file->month_kind < kind)
+        if (file->month_kind == kind ? file->month_end <= unit.start
+                                     : file->month_kind != 0 && file->month_kind < kind)
             low = middle + 1;
         else
             high = middle;
@@ -159,8 +164,8 @@ static void load_members(const tm_fold *fold, const tm_cell *record, bool is_ind
         int64_t operation = ((record->links >> (8 * q)) & 0xFF) - 1;
         if (operation < 0) continue;
         int64_t row = new_member_row(fold);
-        fold->members[row] = (tm_member){
-            (uint32_t)owner, (uint32_t)operation, stored[q].lo, stored[q].hi, stored[q].time, stored[q].offset};
+        fold->members[row] = (tm_member){(uint32_t)owner, (uint32_t)operation, stored[q].lo, stored[q].hi,
+            stored[q].time, stored[q].offset};
         if (!is_indexed) continue;
         fold->counters->spilled_members--;
         index_row(&fold->member_index, member_hash(owner, stored[q].lo, stored[q].hi, fold->seed), row);
@@ -177,7 +182,8 @@ static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, boo
     if (j == 0) fold->counters->loaded = row;
     if (is_period) {
         cell->links = record->links & 0xFFFFFFFF;
-        if (cell->thresholds > 0) cell->threshold_row = (uint32_t)(new_threshold_rows(fold, cell->thresholds) + 1);
+        if (cell->thresholds > 0)
+            cell->threshold_row = (uint32_t)(new_threshold_rows(fold, cell->thresholds) + 1);
     } else if (j == 0) {
         cell->next = 0;
     } else {
@@ -205,8 +211,10 @@ int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record,
             load_thresholds(fold, found);
             continue;
         }
-        /* At least two records at a time, so that a small unit is brought back at once. The index still stops in time. */
-        if (is_indexed && j >= done + 2 && (is_full(&fold->cell_index) || is_full(&fold->member_index))) return j;
+        /* At least two records at a time, so that a small unit is brought back at once. The index still stops
+         * in time. */
+        if (is_indexed && j >= done + 2 && (is_full(&fold->cell_index) || is_full(&fold->member_index)))
+            return j;
         if (found->combination == MEMBERS_RECORD) {
             if (j == 0) return -1;
             load_members(fold, found, is_indexed);
@@ -225,18 +233,20 @@ int64_t find_unit_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_u
         uint64_t hash = cell_hash(unit.account, unit.start, cell_key(metric, HEAD_KEY), fold->seed);
         return find_head(fold, hash, unit.account, unit.start, metric);
     }
-    return find_cell(fold, cell_hash(unit.account, unit.start, key, fold->seed), unit.account, unit.start, key);
+    return find_cell(
+        fold, cell_hash(unit.account, unit.start, key, fold->seed), unit.account, unit.start, key);
 }
 
-int64_t tm_load_unit(
-    const tm_fold *fold, int64_t file, int64_t record, int64_t length, int64_t done, int64_t combination_count) {
+int64_t tm_load_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t length, int64_t done,
+    int64_t combination_count) {
     return load_unit(fold, &fold->files[file], record, length, done, combination_count, true);
 }
 
 /* ---------------------------------------------------------------- copies for reading */
 
-int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record, int64_t end,
-    int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count, const tm_fold *copy) {
+int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record,
+    int64_t end, int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count,
+    const tm_fold *copy) {
     const tm_unit_file *source = &fold->files[file];
     int64_t checked = -1;
     while (record < end) {
@@ -247,7 +257,8 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
         if (length < 0) return -1;
         tm_unit_name unit = name_of(record_of(source, record));
         if (unit.kind >> 1 >= schemas->count) return -1;
-        bool is_asked = (kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start;
+        bool is_asked =
+            (kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start;
         if (is_asked && !is_dropped(fold, unit)) {
             int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_A_RECORD;
             if (used + length > copy->cell_room) return used > 0 ? record : -1;
@@ -255,7 +266,8 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
             bool is_in_memory = find_unit_in_memory(fold, schemas, unit) >= 0;
             if (!is_in_memory) newer = find_unit(fold->files, file, unit, &ignored);
             if (newer == DAMAGED) return -1;
-            if (!is_in_memory && newer < 0 && load_unit(copy, source, record, length, 0, combination_count, false) < 0)
+            if (!is_in_memory && newer < 0 &&
+                load_unit(copy, source, record, length, 0, combination_count, false) < 0)
                 return -1;
         }
         record += length;
@@ -308,7 +320,8 @@ bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_na
         bool is_small = length > 0 && (length <= 2 || (unit.kind & 1 && !is_set));
         if (is_small) {
             int64_t combinations = dimensions->counters->combinations;
-            if (load_unit(fold, &fold->files[file], record, length, 0, combinations, true) == length) return true;
+            if (load_unit(fold, &fold->files[file], record, length, 0, combinations, true) == length)
+                return true;
             length = -1;
         }
     }

@@ -1,4 +1,5 @@
-/* Units: all that the fold knows of an account's metric in one billing period or one day, as it lies in files.
+/* Units: all that the fold knows of an account's metric in one billing period or one day, as it lies in
+ * files.
  *
  * In a file a unit is a run of records in the form of cells. The first three words of each name the unit:
  *
@@ -7,8 +8,9 @@
  *                   a record with the combination MEMBERS_RECORD for every two entries of its set
  *     of a day      the head's cell, with its flags; then the cells of the other combinations
  *
- * Files are sorted by units. Every use of a block checks its checksum. A look-up finds the files of the unit's month
- * by binary search, and goes through each file's range of starts, its filter, and an index of the blocks' first units.
+ * Files are sorted by units. Every use of a block checks its checksum. A look-up finds the files of the
+ * unit's month by binary search, and goes through each file's range of starts, its filter, and an index of
+ * the blocks' first units.
  */
 #ifndef TM_UNITS_H
 #define TM_UNITS_H
@@ -86,30 +88,33 @@ int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit);
 /* Return the numbers of the unsorted files among the first `count` files. */
 tm_interval unsorted_files(const tm_unit_file *files, int64_t count);
 
-/* Return the numbers of the files of a unit's month, among the first `count` files. Unsorted files may have the unit, too. */
+/* Return the numbers of the files of a unit's month, among the first `count` files. Unsorted files may have
+ * the unit, too. */
 tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit);
 
 /* Return the newest file that has a unit, -1 if none has; DAMAGED if a damaged block hides the answer.
  * `record` becomes the unit's first record there; for DAMAGED the file's number. */
 int64_t find_filed_unit(const tm_fold *fold, tm_unit_name unit, int64_t *record);
 
-/* Add to two counts the cells and the entries of sets that files have of the unit whose first cell is in memory at a row.
- * Return false if a file is damaged. */
+/* Add to two counts the cells and the entries of sets that files have of the unit whose first cell is in
+ * memory at a row. Return false if a file is damaged. */
 bool count_hidden_unit(const tm_fold *fold, int64_t row, int64_t *counts);
 
-/* Return how many records the unit has that begins with `record`, in a block that was checked; DAMAGED as above. */
+/* Return how many records the unit has that begins with `record`, in a block that was checked; DAMAGED as
+ * above. */
 int64_t unit_length(const tm_unit_file *file, int64_t record);
 
-/* Bring a unit of `length` records into memory, except for its `done` first ones. Its blocks are sound, and the dense arrays
- * have room. Return how many records are in memory: fewer than `length` if an index is due to grow, -1 if a record is
- * invalid. Without `is_indexed`, make a copy that only scans will see. */
+/* Bring a unit of `length` records into memory, except for its `done` first ones. Its blocks are sound, and
+ * the dense arrays have room. Return how many records are in memory: fewer than `length` if an index is due
+ * to grow, -1 if a record is invalid. Without `is_indexed`, make a copy that only scans will see. */
 int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record, int64_t length, int64_t done,
     int64_t combination_count, bool is_indexed);
 
 /* Return the row of a unit's first cell, -1 if it isn't in memory. */
 int64_t find_unit_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit);
 
-/* Bring back a unit if a file has it. Return false if the caller in Python has to do it: the counters name the unit. */
+/* Bring back a unit if a file has it. Return false if the caller in Python has to do it: the counters name
+ * the unit. */
 bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_name unit, bool is_set);
 
 #endif

@@ -1,11 +1,13 @@
-/* Usage rows: what an account's events have cost, by interval of event time. The leader replays them in a recount (ADR 35). */
+/* Usage rows: what an account's events have cost, by interval of event time. The leader replays them in a
+ * recount (ADR 35). */
 #include "usage_index.h"
 
 void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
     uint32_t *hint = &ledger->hints->usages[(uint64_t)row % CHANGE_HINTS];
     if (IS_KEPT(ledger->usage_changes, ledger->counters->usage_changes, *hint, offset, row)) return;
     *hint = (uint32_t)ledger->counters->usage_changes;
-    ledger->usage_changes[ledger->counters->usage_changes++] = (tm_usage_change){offset, row, ledger->usages[row]};
+    ledger->usage_changes[ledger->counters->usage_changes++] =
+        (tm_usage_change){offset, row, ledger->usages[row]};
 }
 
 int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
@@ -16,13 +18,15 @@ int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     ledger->usages[row] =
         (tm_usage){.account = head->account, .last_ns = -1, .feature = head->feature, .next = history->usage};
     history->usage = (uint32_t)(row + 1);
-    ledger->usage_changes[ledger->counters->usage_changes++] = (tm_usage_change){.offset = offset, .row = ~row};
+    ledger->usage_changes[ledger->counters->usage_changes++] =
+        (tm_usage_change){.offset = offset, .row = ~row};
     return row;
 }
 
 /* Have the link to a row of a chain name another row, plus one. */
 static void relink_usage(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
-    int64_t first = tm_first_grant(ledger, ledger->usages[row].account, ledger->usages[row].feature), before = -1;
+    int64_t first = tm_first_grant(ledger, ledger->usages[row].account, ledger->usages[row].feature),
+            before = -1;
     uint32_t *link = &annex_of(ledger, first)->history.usage;
     for (; *link != row + 1; link = &ledger->usages[before].next) before = (int64_t)*link - 1;
     if (before < 0)
@@ -35,7 +39,8 @@ static void relink_usage(const tm_ledger *ledger, int64_t offset, int64_t row, u
 void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
     relink_usage(ledger, offset, row, ledger->usages[row].next);
     int64_t last = --ledger->counters->usages;
-    ledger->usage_changes[ledger->counters->usage_changes++] = (tm_usage_change){offset, last, ledger->usages[last]};
+    ledger->usage_changes[ledger->counters->usage_changes++] =
+        (tm_usage_change){offset, last, ledger->usages[last]};
     if (row == last) return;
     relink_usage(ledger, offset, last, (uint32_t)(row + 1));
     tm_keep_usage(ledger, offset, row);
@@ -74,7 +79,8 @@ static bool passed_interval(const tm_ledger *ledger, const use *event, int64_t f
 }
 
 /* Have the row that `find_usage` has found, or else a new one, accept an event's interval. */
-static int64_t open_usage(const tm_ledger *ledger, const use *event, int64_t first, int64_t row, tm_interval interval) {
+static int64_t open_usage(
+    const tm_ledger *ledger, const use *event, int64_t first, int64_t row, tm_interval interval) {
     if (row < 0)
         row = tm_add_usage(ledger, event->offset, first);
     else
@@ -102,7 +108,8 @@ static int64_t indexed_usage(const tm_ledger *ledger, const use *event, int64_t 
         insert_entry(index, low, (usage_entry){interval, row});
         return row;
     }
-    if (low + 1 == high && interval.start <= entries[low].period.start && entries[low].period.end <= interval.end) {
+    if (low + 1 == high && interval.start <= entries[low].period.start &&
+        entries[low].period.end <= interval.end) {
         entries[low].period = interval;
         return open_usage(ledger, event, first, entries[low].row, interval);
     }
@@ -112,7 +119,8 @@ static int64_t indexed_usage(const tm_ledger *ledger, const use *event, int64_t 
 
 int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first) {
     usage_index *index = index_of(event->indexes, first);
-    if (index && index->source == event->source && index->count) return indexed_usage(ledger, event, first, index);
+    if (index && index->source == event->source && index->count)
+        return indexed_usage(ledger, event, first, index);
     if (index && index->source == event->source) drop_index(index);
     bool has_source = false;
     int64_t row = first_usage(ledger, first), walked = 0;
@@ -138,7 +146,8 @@ int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, 
     int64_t row = first_usage(ledger, first);
     for (; row >= 0; row = next_usage(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];
-        if (usage->source == 0 && since <= usage->period.start && usage->period.start < usage->period.end) return row;
+        if (usage->source == 0 && since <= usage->period.start && usage->period.start < usage->period.end)
+            return row;
     }
     row = tm_add_usage(ledger, event->offset, first);
     ledger->usages[row].period = (tm_interval){event->time, event->time + 1};
@@ -174,7 +183,8 @@ void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first) {
     ledger->counters->has_stale = 1;
 }
 
-bool tm_meets_stale(const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger) {
+bool tm_meets_stale(
+    const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger) {
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t feature = features[metric_of(data, columns, i)];
         int64_t first = feature < 0 ? -1 : tm_first_grant(ledger, account_of(data, columns, i), feature);
@@ -183,7 +193,8 @@ bool tm_meets_stale(const uint8_t *data, const tm_columns *columns, const int64_
     return false;
 }
 
-int64_t tm_make_stale(const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset) {
+int64_t tm_make_stale(
+    const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset) {
     for (; done < count && ledger->counters->changes < ledger->changes_room; done++)
         make_stale(ledger, offset, firsts[done]);
     return done;
@@ -191,7 +202,8 @@ int64_t tm_make_stale(const tm_ledger *ledger, const int64_t *firsts, int64_t do
 
 int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usages) {
     int64_t count = ledger->counters->usages;
-    for (int64_t i = ledger->counters->usage_changes - 1; i >= 0 && ledger->usage_changes[i].offset >= offset; i--) {
+    for (int64_t i = ledger->counters->usage_changes - 1; i >= 0 && ledger->usage_changes[i].offset >= offset;
+        i--) {
         const tm_usage_change *change = &ledger->usage_changes[i];
         if (change->row < 0) {
             count--;

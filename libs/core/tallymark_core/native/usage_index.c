@@ -48,7 +48,8 @@ void insert_entry(usage_index *index, int64_t position, usage_entry entry) {
         drop_index(index);
         return;
     }
-    memmove(&index->entries[position + 1], &index->entries[position], (size_t)(index->count - position) * sizeof entry);
+    memmove(&index->entries[position + 1], &index->entries[position],
+        (size_t)(index->count - position) * sizeof entry);
     index->entries[position] = entry;
     index->count++;
 }

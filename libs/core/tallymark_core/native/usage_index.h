@@ -27,7 +27,8 @@ struct usage_indexes {
     int64_t count;
 };
 
-/* Return the index of the chain that a grant begins, or NULL. `indexes` may be NULL, as for the next function. */
+/* Return the index of the chain that a grant begins, or NULL. `indexes` may be NULL, as for the next
+ * function. */
 usage_index *index_of(const usage_indexes *indexes, int64_t first);
 
 /* Make an index for a chain that is walked often. */

@@ -70,7 +70,8 @@ static bool is_property_set(const uint8_t *data, span set) {
     span previous = {0, 0};
     for (int64_t position = set.start; position < set.end;) {
         int64_t key_length = data[position];
-        if (key_length == 0 || key_length > PROPERTY_KEY_BYTES_MAX || position + 3 + key_length > set.end) return false;
+        if (key_length == 0 || key_length > PROPERTY_KEY_BYTES_MAX || position + 3 + key_length > set.end)
+            return false;
         property found = property_at(data, position);
         int64_t value_length = found.value.end - found.value.start;
         if (value_length > PROPERTY_VALUE_BYTES_MAX || found.value.end > set.end) return false;
@@ -108,7 +109,8 @@ static bool is_text(const uint8_t *text, int64_t length) {
 }
 
 /* Fill in where each section lies that begins at `position`. */
-static int64_t place_sections(int64_t position, uint32_t encodings, const table_sizes *sizes, tm_columns *columns) {
+static int64_t place_sections(
+    int64_t position, uint32_t encodings, const table_sizes *sizes, tm_columns *columns) {
     for (int column = 0; column < COLUMNS; column++) {
         uint32_t encoding = (encodings >> (4 * column)) & 15;
         if (encoding > PLAIN || ((ALLOWED[column] >> encoding) & 1) == 0) return BAD_ENCODING;
@@ -169,7 +171,8 @@ static int64_t check_sections(const uint8_t *data, const tm_columns *columns, co
     return OK;
 }
 
-int64_t tm_validate_chunk(const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
+int64_t tm_validate_chunk(
+    const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
     if (length < CHUNK_HEADER_BYTES || length > REQUEST_BYTES_MAX || base < 0 || base > size - length)
         return BAD_LENGTH;
     const uint8_t *header = data + base;
@@ -183,7 +186,8 @@ int64_t tm_validate_chunk(const uint8_t *data, int64_t size, int64_t base, int64
     if (columns->events < 1 || columns->events > REQUEST_EVENTS_MAX) return BAD_COUNT;
     if (columns->metrics < 1 || columns->metrics > CHUNK_METRICS_MAX) return BAD_COUNT;
     if (columns->property_sets > columns->events) return BAD_COUNT;
-    table_sizes sizes = {get_u32(header + 48), get_u32(header + 56), get_u32(header + 60), get_u32(header + 64)};
+    table_sizes sizes = {
+        get_u32(header + 48), get_u32(header + 56), get_u32(header + 60), get_u32(header + 64)};
     int64_t status = place_sections(base + CHUNK_HEADER_BYTES, get_u32(header + 40), &sizes, columns);
     if (status != OK) return status;
     if (columns->end != base + length) return BAD_LENGTH;
@@ -191,10 +195,12 @@ int64_t tm_validate_chunk(const uint8_t *data, int64_t size, int64_t base, int64
 }
 
 static table_sizes payload_sizes(const uint8_t *header) {
-    return (table_sizes){get_u32(header + 24), get_u32(header + 32), get_u32(header + 36), get_u32(header + 40)};
+    return (table_sizes){
+        get_u32(header + 24), get_u32(header + 32), get_u32(header + 36), get_u32(header + 40)};
 }
 
-int64_t tm_place_payload(const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
+int64_t tm_place_payload(
+    const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
     if (length < PAYLOAD_HEADER_BYTES || length > APPEND_BYTES_MAX || base < 0 || base > size - length)
         return BAD_LENGTH;
     const uint8_t *header = data + base;
@@ -205,7 +211,8 @@ int64_t tm_place_payload(const uint8_t *data, int64_t size, int64_t base, int64_
     columns->metrics = get_u16(header + 20);
     columns->property_sets = get_u32(header + 28);
     columns->chunk_table = base + PAYLOAD_HEADER_BYTES;
-    if (n < 1 || n > APPEND_EVENTS_MAX || columns->metrics < 1 || columns->property_sets > n) return BAD_COUNT;
+    if (n < 1 || n > APPEND_EVENTS_MAX || columns->metrics < 1 || columns->property_sets > n)
+        return BAD_COUNT;
     if (chunks < 1 || chunks > APPEND_CHUNKS_MAX || chunks > n) return BAD_COUNT;
     table_sizes sizes = payload_sizes(header);
     int64_t start = columns->chunk_table + chunks * CHUNK_ENTRY_BYTES;
@@ -214,7 +221,8 @@ int64_t tm_place_payload(const uint8_t *data, int64_t size, int64_t base, int64_
     return columns->end == base + length ? OK : BAD_LENGTH;
 }
 
-int64_t tm_validate_payload(const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
+int64_t tm_validate_payload(
+    const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
     int64_t status = tm_place_payload(data, size, base, length, columns);
     if (status != OK) return status;
     int64_t total = 0;

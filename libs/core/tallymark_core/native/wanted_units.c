@@ -1,4 +1,5 @@
-/* Which units a fold or a read would look for in files, and in which blocks. No result depends on these lists. */
+/* Which units a fold or a read would look for in files, and in which blocks. No result depends on these
+ * lists. */
 #include "billings.h"
 #include "calendar.h"
 #include "columns.h"
@@ -31,8 +32,8 @@ static void want(wanted_list *list, tm_unit_name unit) {
     want_in(list, unsorted_files(fold->files, fold->file_count), unit);
 }
 
-int64_t tm_want_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time,
-    tm_wanted_units *wanted, int64_t room) {
+int64_t tm_want_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+    int64_t time, tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
     want(&list, (tm_unit_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
     return list.count;
@@ -58,14 +59,16 @@ static latest_starts latest_starts_of(const tm_fold *fold) {
     return latest;
 }
 
-static void want_of_events(wanted_list *list, latest_starts latest, const uint8_t *data, const tm_columns *columns,
-    bool has_verdicts, const uint8_t *verdicts, int64_t append_ns, const int64_t *slots, const tm_billings *billings) {
+static void want_of_events(wanted_list *list, latest_starts latest, const uint8_t *data,
+    const tm_columns *columns, bool has_verdicts, const uint8_t *verdicts, int64_t append_ns,
+    const int64_t *slots, const tm_billings *billings) {
     int64_t metric = -1;
     tm_interval period = {0, 0}, day = {0, 0};
     for (int64_t i = 0; i < columns->events; i++) {
         if (has_verdicts && verdicts[i] != ACCEPTED) continue;
         int64_t slot = slots[metric_of(data, columns, i)], time = time_of(data, columns, i, append_ns);
-        if (slot != metric || time < max_i64(period.start, day.start) || time >= min_i64(period.end, day.end)) {
+        if (slot != metric || time < max_i64(period.start, day.start) ||
+            time >= min_i64(period.end, day.end)) {
             metric = slot;
             period = period_of(list->schemas, metric, time);
             day = day_of(list->schemas, metric, time);
@@ -81,9 +84,9 @@ static void want_of_events(wanted_list *list, latest_starts latest, const uint8_
     }
 }
 
-int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t append_ns,
-    const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
-    tm_wanted_units *wanted, int64_t room) {
+int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
+    const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
     want_of_events(
         &list, latest_starts_of(fold), data, columns, verdicts != NULL, verdicts, append_ns, slots, billings);
@@ -97,17 +100,19 @@ int64_t tm_want_of_run(const uint8_t *data, const tm_batch *batches, int64_t cou
     latest_starts latest = latest_starts_of(fold);
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
-        want_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts, data + batch->verdicts,
-            batch->append_ns, slots + batch->slots, billings);
+        want_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts,
+            data + batch->verdicts, batch->append_ns, slots + batch->slots, billings);
     }
     return list.count;
 }
 
-void tm_blocks_of_units(const tm_unit_file *files, const tm_wanted_units *wanted, int64_t count, tm_interval *blocks) {
+void tm_blocks_of_units(
+    const tm_unit_file *files, const tm_wanted_units *wanted, int64_t count, tm_interval *blocks) {
     for (int64_t i = 0; i < count; i++) {
         const tm_unit_file *file = &files[wanted[i].file];
         tm_unit_name last = {wanted[i].first.kind, wanted[i].first.account, wanted[i].last_start};
-        int64_t first = first_block_from(file, wanted[i].first), end = max_i64(first_block_from(file, last), first);
+        int64_t first = first_block_from(file, wanted[i].first),
+                end = max_i64(first_block_from(file, last), first);
         while (end < file->block_count && is_same_unit(file->index[end], last)) end++;
         /* A unit may begin in the block before, and its end shows only in the block behind. */
         blocks[i] = (tm_interval){max_i64(first - 1, 0), min_i64(end + 1, file->block_count)};

@@ -1,7 +1,7 @@
 """Parses numbers in common notations: `1.234,5`, `1,234.5`, `59200.0`, `1.2e-05`.
 
-The decimal sign, point or comma, is decided once for a whole column (`SignSearch`): a cell such as `1.300` is ambiguous, and only
-other cells show which sign is meant.
+The decimal sign, point or comma, is decided once for a whole column (`SignSearch`): a cell such as `1.300` is
+ambiguous, and only other cells show which sign is meant.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ _GROUP_MARKS = re.compile(
 # labels.
 _DURATION = re.compile(r"[0-9]{1,6}:[0-5][0-9]:[0-5][0-9](?:\.[0-9]+)?")
 _PLAIN_CELL: Final = r"^\s*[-+]?[0-9.,]*[1-9][0-9.,]*\s*$"  # a number other than 0, which has a unit
-# Money as people and their spreadsheets write it. The signs of dollars stand for the currency that they mean alone.
+# Money as people and their spreadsheets write it. The signs of dollars stand for the currency that they mean
+# alone.
 _CURRENCIES: Final = {
     "$": "USD", "US$": "USD", "CA$": "CAD", "C$": "CAD", "A$": "AUD", "NZ$": "NZD", "HK$": "HKD", "S$": "SGD", "R$": "BRL",
     "€": "EUR", "£": "GBP", "¥": "JPY", "₹": "INR", "₩": "KRW", "₽": "RUB", "₺": "TRY", "₪": "ILS", "₴": "UAH", "₫": "VND",
@@ -134,12 +135,14 @@ def decimal_of(text: str, sign: str, durations: Durations = UNSAID) -> Decimal:
     if other in whole:
         if not _GROUPED[other].fullmatch(whole):
             raise CellError(
-                f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its column uses"
+                f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its "
+                "column uses"
             )
         whole = whole.replace(other, "")
     if other in fraction or sign in fraction:
         raise CellError(
-            f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its column uses"
+            f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its column "
+            "uses"
         )
     return Decimal(f"{match[1]}{whole or '0'}{'.' if point else ''}{fraction}{match[3]}")
 
@@ -189,7 +192,8 @@ class SignSearch:
         mark = "." if "." in text else ","
         other = "," if mark == "." else "."
         raise UnclearError(
-            f"{column}: {self.unclear!r:.40} may be {small} or {large}, and the column's other numbers don't tell which",
+            f"{column}: {self.unclear!r:.40} may be {small} or {large}, and the column's other numbers don't "
+            "tell which",
             "decimal_sign",
             [(mark, f"{self.unclear:.40} is {small}"), (other, f"{self.unclear:.40} is {large}")],
         )
@@ -209,8 +213,8 @@ def read_numbers(
         cells: texts.
         sign_of: returns the column's decimal sign; called if a cell has a point or a comma.
         decimals: how many decimals a value keeps.
-        rounds: whether a number with more decimals is rounded, half to even. If not, it is a problem, unless only a float's noise
-            is lost.
+        rounds: whether a number with more decimals is rounded, half to even. If not, it is a problem, unless
+            only a float's noise is lost.
         durations: how they are read.
     """
     with suppress(pa.ArrowInvalid):
@@ -273,14 +277,16 @@ def _scaled(text: str, sign: str, decimals: int, rounds: bool, durations: Durati
         if rounded != number and not (decimals and _is_noise(number, rounded)):
             if not rounds:
                 raise CellError(
-                    f"{text.strip():.60} has more than {decimals} decimals, the most that the metric keeps: round the values "
+                    f"{text.strip():.60} has more than {decimals} decimals, the most that the metric keeps: "
+                    "round the values "
                     f"(--round), or load them into a metric with more decimals, up to {limits.DECIMALS_MAX}"
                     if decimals
                     else f"{text.strip():.60} is not a whole number, and the metric has no decimals"
                 )
             if not rounded:
                 raise CellError(
-                    f"{text.strip():.60} would be rounded to 0, as it has more than {decimals} decimals: write 0, or load the values "
+                    f"{text.strip():.60} would be rounded to 0, as it has more than {decimals} decimals: "
+                    "write 0, or load the values "
                     f"into a metric with more, up to {limits.DECIMALS_MAX}"
                 )
         number = rounded

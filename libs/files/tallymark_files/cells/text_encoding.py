@@ -1,4 +1,7 @@
-"""Detects the encoding of a text file and converts it to UTF-8. If the bytes don't reveal the encoding, the user is asked."""
+"""Detects the encoding of a text file and converts it to UTF-8.
+
+If the bytes don't reveal the encoding, the user is asked.
+"""
 
 from __future__ import annotations
 

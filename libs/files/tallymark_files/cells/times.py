@@ -1,7 +1,7 @@
 """Parses times in common notations: ISO 8601, `30.11.2026`, `11/30/2026 8:05 PM`, `30 Nov 2026`, Unix time.
 
-In `12/01/2026` either number may be the month. The order is decided once per column (`OrderSearch`), from an unambiguous cell. A
-time without a zone is local time in a given zone.
+In `12/01/2026` either number may be the month. The order is decided once per column (`OrderSearch`), from an
+unambiguous cell. A time without a zone is local time in a given zone.
 """
 
 from __future__ import annotations
@@ -120,7 +120,8 @@ class OrderSearch:
         assert match is not None, "only such dates are unclear"
         names = {order: _shown(match, order) for order in ("dmy", "mdy")}
         raise UnclearError(
-            f"{column}: {self.unclear!r} may be {names['dmy']} or {names['mdy']}, and the column's other dates don't tell which",
+            f"{column}: {self.unclear!r} may be {names['dmy']} or {names['mdy']}, and the column's other "
+            "dates don't tell which",
             "date_order",
             [(order, f"{self.unclear} is {name}") for order, name in names.items()],
         )
@@ -148,10 +149,10 @@ def read_times(
 
     Args:
         cells: texts.
-        order_of: returns the order of day and month, where both are numbers before the year: `dmy` or `mdy`. It is called
-            if a cell is not of ISO 8601.
-        unit: of numbers: one of `UNITS`, `days` for a spreadsheet's day numbers, `iso` if numbers are no times. Without it, a
-            number's size tells.
+        order_of: returns the order of day and month, where both are numbers before the year: `dmy` or `mdy`.
+            It is called if a cell is not of ISO 8601.
+        unit: of numbers: one of `UNITS`, `days` for a spreadsheet's day numbers, `iso` if numbers are no
+            times. Without it, a number's size tells.
         zone: whose clocks show the times without a zone.
     """
     if unit not in {"", "iso"}:
@@ -328,11 +329,13 @@ def _counted(text: str, unit: str, zone: ZoneTable) -> int:
     found = unit or _unit_of(len(whole.lstrip("0")))
     if not found and len(whole) == 5:
         raise CellError(
-            f"{text!r:.60} is not a date, but may be a spreadsheet's serial number for a date: format the column as dates"
+            f"{text!r:.60} is not a date, but may be a spreadsheet's serial number for a date: format the "
+            "column as dates"
         )
     if not found:
         raise CellError(
-            f"{text!r:.60} is not a Unix time of this century in s, ms, us or ns: if it is a Unix time, give its unit (--time-unit)"
+            f"{text!r:.60} is not a Unix time of this century in s, ms, us or ns: if it is a Unix time, give "
+            "its unit (--time-unit)"
         )
     time_ns, rest = divmod(int(whole + fraction) * UNITS[found], int(10 ** len(fraction)))
     if rest and set(fraction[9:]) - {"0"}:
@@ -372,7 +375,8 @@ def _offset(text: str) -> int:
 def to_utc(local: Ints, zone: ZoneTable) -> Ints:
     """Return the instants at which a zone's clocks show nanoseconds since 1970-01-01 00:00.
 
-    Of a reading that clocks show twice, the first counts. A reading that they skip is taken by the offset before.
+    Of a reading that clocks show twice, the first counts. A reading that they skip is taken by the offset
+    before.
     """
     if not zone.instants:
         return local - zone.offsets[0] * _SECOND if zone.offsets[0] else local

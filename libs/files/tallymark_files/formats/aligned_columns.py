@@ -1,7 +1,8 @@
 """Reads tables whose columns are aligned with spaces, as printed by `sqlite3 -column`, `kubectl` and `column -t`.
 
-A line can be split in two ways: at the gaps between its cells, or at the column positions. Only positions reveal an empty cell,
-and only gaps handle a cell that is wider than its column. A line is refused if the two splits differ.
+A line can be split in two ways: at the gaps between its cells, or at the column positions. Only positions
+reveal an empty cell, and only gaps handle a cell that is wider than its column. A line is refused if the two
+splits differ.
 """
 
 from __future__ import annotations

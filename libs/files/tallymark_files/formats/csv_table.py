@@ -1,7 +1,7 @@
 """Reads CSV files in any dialect.
 
-pyarrow parses a few megabytes at a time. A block that pyarrow refuses, or that contains multi-line cells or empty lines, is
-parsed with Python's `csv`, which is slower but reports which row is invalid and why.
+pyarrow parses a few megabytes at a time. A block that pyarrow refuses, or that contains multi-line cells or
+empty lines, is parsed with Python's `csv`, which is slower but reports which row is invalid and why.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ _FIELDS: Final = "#Fields:"  # names the columns of a web server's log (W3C); ot
 
 NOT_UTF8: Final = "the row isn't UTF-8 text: say which encoding the file has (--encoding)"
 CUT: Final = (
-    "the last line has no line end, so it may be cut off, and is left out; run again when the line is complete: stored rows "
+    "the last line has no line end, so it may be cut off, and is left out; run again when the line is "
+    "complete: stored rows "
     "aren't counted twice"
 )
 
@@ -88,7 +89,8 @@ def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
         delimiter = ","  # so that it loads with the same options as the original file
     if _BOX.match(lines[0]):
         raise InvalidRequestError(
-            "the table is drawn in a box for a terminal, where programs cut off rows and cells: save it as CSV, as with sqlite3 -csv"
+            "the table is drawn in a box for a terminal, where programs cut off rows and cells: save it as "
+            "CSV, as with sqlite3 -csv"
         )
     if delimiter is None and (aligned := find_layout(lines, _ALIGNED_COLUMNS_MAX)) is not None:
         header, layout = aligned
@@ -209,7 +211,8 @@ class CsvTable:
         self._sample = head[dialect.begin :]
         self._is_waiting = is_waiting
         self._may_be_cut = may_be_cut
-        # Bytes that are no UTF-8 get a replacement character, because neither pyarrow nor JSON takes them in a name.
+        # Bytes that are no UTF-8 get a replacement character, because neither pyarrow nor JSON takes them in
+        # a name.
         self._columns = unique_names(
             [name.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for name in dialect.names]
         )

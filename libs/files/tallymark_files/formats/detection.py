@@ -63,7 +63,8 @@ def open_table(source: SourceFile, form: Form, *, unpacked_max: int | None = Non
         )
     if len(table.names) > COLUMNS_MAX:
         raise InvalidRequestError(
-            f"the file's rows have {len(table.names):,} columns, and at most {COLUMNS_MAX:,} are read: is this a table?"
+            f"the file's rows have {len(table.names):,} columns, and at most {COLUMNS_MAX:,} are read: is "
+            "this a table?"
         )
     periods = periods_of(table.names) if table.has_all_names else {}
     return PivotTable(table, periods) if periods else table

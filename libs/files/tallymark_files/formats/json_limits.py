@@ -1,7 +1,7 @@
 """Refuses JSON that is unsafe to parse: numbers with thousands of digits, or deeper nesting than usage data has.
 
-A very long number crashes the process that parses it. In deeply nested objects each member is named by its full path, so 200 KB
-of input take gigabytes of memory.
+A very long number crashes the process that parses it. In deeply nested objects each member is named by its
+full path, so 200 KB of input take gigabytes of memory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Reads JSON as a table: one object per line, an array, or a document that contains a list.
 
-Each member of the objects is a column, including nested members: `usage.tokens`. A list of key-value pairs, the form in which
-cloud providers write labels, is read like an object: `labels.env`. The entries of any other list of objects become rows:
-`measurements.value`. The positions of an array are columns: `values[0]`.
+Each member of the objects is a column, including nested members: `usage.tokens`. A list of key-value pairs,
+the form in which cloud providers write labels, is read like an object: `labels.env`. The entries of any other
+list of objects become rows: `measurements.value`. The positions of an array are columns: `values[0]`.
 """
 
 from __future__ import annotations
@@ -310,7 +310,10 @@ def _first_lines(head: bytes) -> list[bytes]:
 
 
 def _are_objects(lines: Sequence[bytes]) -> bool:
-    """Return whether most lines have the braces of an object. Within a document, commas and brackets lie between objects."""
+    """Return whether most lines have the braces of an object.
+
+    Within a document, commas and brackets lie between objects.
+    """
     objects = sum(
         line[:1] + line[-1:] == b"{}"
         and _DOCUMENT.match(line) is not None

@@ -38,7 +38,8 @@ def periods_of(names: Sequence[str]) -> dict[str, str]:
     months = [name for name, date in found.items() if is_month(date)]
     if 0 < len(months) < len(found):
         raise InvalidRequestError(
-            f"the table has columns for days and for months, such as {months[0]!r:.40}, which would count twice: remove one kind"
+            f"the table has columns for days and for months, such as {months[0]!r:.40}, which would count "
+            "twice: remove one kind"
         )
     return found if len(found) > 1 else {}
 

@@ -1,7 +1,7 @@
 """Checks how large a workbook's sheet would become in memory, before it is read.
 
-A sheet is read as a rectangle up to its last column and last row, so a single distant cell takes gigabytes. This module first
-finds the rectangle in the workbook's XML, and refuses a rectangle that is nearly empty.
+A sheet is read as a rectangle up to its last column and last row, so a single distant cell takes gigabytes.
+This module first finds the rectangle in the workbook's XML, and refuses a rectangle that is nearly empty.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def check_sheets(workbook: BinaryIO, wanted: str | None) -> None:
                 cells = area.rows * area.columns
                 if cells > max(AREA_MAX, _EMPTY_MAX * area.filled):
                     raise InvalidRequestError(
-                        f"the sheet {name!r:.60} reaches to column {area.columns:,} of row {area.rows:,}, but is almost empty: delete the "
+                        f"the sheet {name!r:.60} reaches to column {area.columns:,} of row {area.rows:,}, "
+                        "but is almost empty: delete the "
                         "rows and columns between its table and the last cell"
                     )
     except (zipfile.BadZipFile, KeyError, OSError, EOFError, NotImplementedError, RuntimeError):
@@ -112,7 +113,10 @@ def _column(letters: bytes) -> int:
 
 
 def _ods_areas(text: bytes, wanted: str | None) -> Iterator[tuple[str, _Area]]:
-    """Yield the areas of sheets. Cells and rows may be written once for many, also empty ones behind the table, which are left out."""
+    """Yield the areas of sheets.
+
+    Cells and rows may be written once for many, also empty ones behind the table, which are left out.
+    """
     for table in _TABLE.finditer(text):
         name = unescape(table[1].decode("utf-8", "replace"))
         if wanted not in {None, name}:

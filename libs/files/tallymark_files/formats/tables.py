@@ -35,7 +35,8 @@ class Rows(NamedTuple):
     lines: Sequence[int]  # by row
     bad: list[BadRow]  # rows between these that can't be read
     fields_of: Callable[[Collection[int]], dict[int, Sequence[str]]]  # the whole rows at some positions
-    # What a whole row is: fields, the text of an object, typed cells, or a request that a web server has logged.
+    # What a whole row is: fields, the text of an object, typed cells, or a request that a web server has
+    # logged.
     kind: Literal["csv", "json", "typed", "log"] = "csv"
 
 
@@ -46,7 +47,8 @@ class Table(Protocol):
         names: of the columns that the first rows have.
         header: the names of a whole row's fields, for the file of rejected rows.
         has_all_names: whether no later row can have further columns.
-        list_name: of the column with lists whose entries are rows, if one of the entries' columns is wanted; "" if there is none.
+        list_name: of the column with lists whose entries are rows, if one of the entries' columns is wanted;
+            "" if there is none.
         other_list: the name of another such list; "" if there is none.
         zone: of times without one, if the kind of file says it.
         doubt: why the texts may be read wrongly, if there is a doubt.

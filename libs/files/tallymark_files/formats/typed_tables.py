@@ -1,4 +1,7 @@
-"""Reads formats with typed cells: Parquet files and workbooks. Cells are converted to text, and parsed like those of other formats."""
+"""Reads formats with typed cells: Parquet files and workbooks.
+
+Cells are converted to text, and parsed like those of other formats.
+"""
 
 from __future__ import annotations
 
@@ -224,7 +227,8 @@ def _chosen_sheet(workbook: Any, wanted: str | None) -> str:
     filled = [name for name in names if _has_table(workbook.get_sheet_by_name(name))]
     if len(filled) > 1:
         raise InvalidRequestError(
-            f"the workbook has {len(filled)} sheets with rows, so say which one to load: --sheet NAME, of {', '.join(filled)[:300]}"
+            f"the workbook has {len(filled)} sheets with rows, so say which one to load: --sheet NAME, of "
+            f"{', '.join(filled)[:300]}"
         )
     return filled[0] if filled else names[0]
 

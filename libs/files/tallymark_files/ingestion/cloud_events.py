@@ -1,7 +1,7 @@
 """Reads files of CloudEvents, such as another metering product's export: JSON, or a table with a column for each attribute.
 
-The events count for the metrics whose `source` names their type, and get the same ids as over HTTP. An event that a program also
-sent therefore counts once.
+The events count for the metrics whose `source` names their type, and get the same ids as over HTTP. An event
+that a program also sent therefore counts once.
 """
 
 from __future__ import annotations
@@ -252,11 +252,15 @@ def _counted(documents: list[dict[str, Any]], numbers: list[int], counting: Coun
 
 
 def check_loads(schemas: Iterable[MetricSchema]) -> None:
-    """Refuse loads for a file whose events count for some metrics. Raises InvalidRequestError where a metric can't have loads."""
+    """Refuse loads for a file whose events count for some metrics.
+
+    Raises InvalidRequestError where a metric can't have loads.
+    """
     for schema in schemas:
         if schema.aggregation.counts_distinct:
             raise InvalidRequestError(
-                f"the file's events also count for {schema.code!r}, which counts distinct values and has no loads: load the file "
+                f"the file's events also count for {schema.code!r}, which counts distinct values and has no "
+                "loads: load the file "
                 "without a load"
             )
 
@@ -274,7 +278,8 @@ async def store_lines(client: AsyncClient, lines: CountedLines, codes: LoadCodes
     """Store what some lines count, in loads if `codes` is given.
 
     Raises:
-        IngestError: some events are unresolved after several tries. Loading the file again stores each event once.
+        IngestError: some events are unresolved after several tries. Loading the file again stores each event
+            once.
     """
     events = lines.events
     if not events:
@@ -288,7 +293,8 @@ async def store_lines(client: AsyncClient, lines: CountedLines, codes: LoadCodes
         receipt = await retried(error)
     if codes is not None:
         check_kept(receipt.rejected)
-    # OpenMeter drops a repeat, whatever its content, and its exports have shorter times than the events that programs sent.
+    # OpenMeter drops a repeat, whatever its content, and its exports have shorter times than the events that
+    # programs sent.
     duplicates = receipt.n_duplicates + receipt.n_conflicts
     return StoredLines(receipt.n_stored, duplicates, receipt.n_conflicts, lines.refused(receipt.rejected))
 

@@ -1,9 +1,9 @@
 """Finds events of a file that are already stored under a different id.
 
-An earlier load of the file may have taken ids from a column while this load derives them from the events' content, or the
-reverse: because of its options, or because a duplicate id appeared only later. The first releases identified a row without an id
-by its text. Numeric database ids may be stored as strings: those releases loaded them as strings, and programs may send them as
-strings.
+An earlier load of the file may have taken ids from a column while this load derives them from the events'
+content, or the reverse: because of its options, or because a duplicate id appeared only later. The first
+releases identified a row without an id by its text. Numeric database ids may be stored as strings: those
+releases loaded them as strings, and programs may send them as strings.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class Known(NamedTuple):
 class EarlierLoads:
     """Looks for events of a file that are stored already, though under other ids.
 
-    An early release has stored a file's rows from the first one on. So a few events of each batch show whether it did; only then
-    every row is hashed.
+    An early release has stored a file's rows from the first one on. So a few events of each batch show
+    whether it did; only then every row is hashed.
 
     Args:
         client: a connected client.
@@ -68,7 +68,8 @@ class EarlierLoads:
             KeyNumbers
         )  # of the ids in each column; -1: in the events' own
         self._made = KeyNumbers()  # of events that have ids, by what they say
-        # By what events say, how many are stored under made ids, beside those that the file's rows were found to be.
+        # By what events say, how many are stored under made ids, beside those that the file's rows were found
+        # to be.
         self._spare: Counter[bytes] = Counter()
 
     def close(self) -> None:

@@ -1,11 +1,13 @@
 """Finds events that are already stored with different properties, because an earlier export had one column fewer or more.
 
-An event without its own id is identified by its content, which includes its properties. If a file gained or lost a dimension's
-column, this module looks its events up in the form that the earlier file gave them. Such an event counts once and keeps its
-stored properties. The same holds if a dimension such as `estimated` has another value by now.
+An event without its own id is identified by its content, which includes its properties. If a file gained or
+lost a dimension's column, this module looks its events up in the form that the earlier file gave them. Such
+an event counts once and keeps its stored properties. The same holds if a dimension such as `estimated` has
+another value by now.
 
-Events that only resemble stored events may be new usage. The rows of a previously loaded export match as a block: nearly all
-events between the first and the last match are stored. If fewer are stored, the case can't be decided, and the events count.
+Events that only resemble stored events may be new usage. The rows of a previously loaded export match as a
+block: nearly all events between the first and the last match are stored. If fewer are stored, the case can't
+be decided, and the events count.
 """
 
 from __future__ import annotations
@@ -186,8 +188,8 @@ class EarlierProperties:
     async def _look(self, events: EventColumns, guess: _Guess, place: int, is_known: Bools) -> Bools:
         """Return which events, of those that aren't known, are stored as a guess has them.
 
-        Equal events are interchangeable. So the stored events that no event of the file equals are as many of the file's altered
-        events, whichever these are.
+        Equal events are interchangeable. So the stored events that no event of the file equals are as many of
+        the file's altered events, whichever these are.
         """
         found = np.zeros(len(events.places), np.bool_)
         for said in guess.said(events, place):
@@ -255,7 +257,10 @@ class EarlierProperties:
         return values if len(values) <= _VALUES_MAX else []
 
     async def _stored(self, events: EventColumns, ids: Any) -> Bools:
-        """Return which events are stored under some ids. These are hashes of what events say, so other content has other properties."""
+        """Return which events are stored under some ids.
+
+        These are hashes of what events say, so other content has other properties.
+        """
         receipt = await self._client.check_columns(events.metric, **{**events.arguments(), "ids": ids})
         found = np.zeros(len(events.places), np.bool_)
         places: Ints = np.array([item.index for item in (*receipt.duplicates, *receipt.conflicts)], np.int64)

@@ -1,8 +1,8 @@
 """Manages the load codes under which a file's events are stored, one for each of the file's metrics.
 
-The versions that one file creates share a marker. A file that replaces a load uses the marker to find the previous file's
-metrics, and creates an empty version for each of them that it has no rows for. Loads from other files may have the same name, and
-are left alone.
+The versions that one file creates share a marker. A file that replaces a load uses the marker to find the
+previous file's metrics, and creates an empty version for each of them that it has no rows for. Loads from
+other files may have the same name, and are left alone.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class LoadCodes:
         name: the loads' name.
         replaces: whether new versions of these loads begin. Nobody applies them before `complete`.
         adds: whether events go into a load that was applied already, and count with it at once.
-        mark: of the new versions; or, without `replaces`, of those that the events go into. "": random, or the newest versions.
+        mark: of the new versions; or, without `replaces`, of those that the events go into. "": random, or
+            the newest versions.
         covered: the metrics whose loads the caller may replace; None: all that the client shows.
         metric: the metric that the caller names; "": the file names its metrics.
 
@@ -110,7 +111,8 @@ class LoadCodes:
         """Say that the file is stored to its end, so that its versions can be applied.
 
         Args:
-            metrics: those that the file is about. They get a version, too, if all their rows were refused, or the file has none.
+            metrics: those that the file is about. They get a version, too, if all their rows were refused, or
+                the file has none.
             rejected: the number of refused rows.
 
         Raises:
@@ -138,7 +140,8 @@ class LoadCodes:
             former = {*others.values()}
             if len({*map(_mark_of, former)}) > 1:
                 raise InvalidRequestError(
-                    f"the file has no rows, and the loads {self._name!r} of {', '.join(others):.200} come from several files: say "
+                    f"the file has no rows, and the loads {self._name!r} of {', '.join(others):.200} come "
+                    "from several files: say "
                     "which metric's load to replace (--metric)"
                 )
         marks = {*map(_mark_of, former)}

@@ -1,12 +1,13 @@
 """Loads a file: a thread reads it batch by batch, while several requests are in flight.
 
-This module owns the events on their way from the file to the cluster, and the outcome of every row (`Tally`). It prints nothing.
+This module owns the events on their way from the file to the cluster, and the outcome of every row (`Tally`).
+It prints nothing.
 
-**Files that are still being written.** The reading thread may block on a pipe indefinitely. Rows that it has read are sent
-immediately, responses are processed, and the caller may cancel.
+**Files that are still being written.** The reading thread may block on a pipe indefinitely. Rows that it has
+read are sent immediately, responses are processed, and the caller may cancel.
 
-**Order.** Batches in flight may overtake each other. This matters only for LATEST and COUNT_UNIQUE metrics, and only for events
-with the same time; load such files with one batch in flight.
+**Order.** Batches in flight may overtake each other. This matters only for LATEST and COUNT_UNIQUE metrics,
+and only for events with the same time; load such files with one batch in flight.
 """
 
 from __future__ import annotations
@@ -120,7 +121,10 @@ class _Reading:
             self._loop.call_soon_threadsafe(what)
 
     async def next(self) -> Batch | None:
-        """Return the next batch; None at the end. Raises the error of the reading, or the one passed to `give_up`."""
+        """Return the next batch; None at the end.
+
+        Raises the error of the reading, or the one passed to `give_up`.
+        """
         found = await self._ready.get()
         self.check()
         if isinstance(found, Exception):
@@ -171,8 +175,8 @@ async def load(
 ) -> None:
     """Send every row's events, and count the outcomes in `tally`.
 
-    Batches are settled in the order of the file, so rejected rows are written in order. At the end, also after an error,
-    requests in flight are waited for and counted.
+    Batches are settled in the order of the file, so rejected rows are written in order. At the end, also
+    after an error, requests in flight are waited for and counted.
 
     Args:
         client: a connected client.
@@ -190,8 +194,9 @@ async def load(
         on_progress: called when more rows have an outcome.
 
     Raises:
-        TallymarkError: a batch couldn't be stored after several tries, or the rest of the file can't be read. The rows that
-            `tally` counts as settled have their outcome; loading again stores the rest and counts no event twice.
+        TallymarkError: a batch couldn't be stored after several tries, or the rest of the file can't be read.
+            The rows that `tally` counts as settled have their outcome; loading again stores the rest and
+            counts no event twice.
         NotFoundError: a later version has taken the place of the load's version that has the events.
     """
     reader.has_other_ids = earlier is not None and await earlier.may_know(reader.metrics)

@@ -3,8 +3,8 @@
 A name may contain a no-break space or a zero-width character, or differ from another name only in case, or in
 Unicode normalisation, as full-width letters do.
 
-Such names are loaded unchanged. Event ids are derived from the account name, and programs send names unchanged, so normalising a
-name would make an already loaded file count twice.
+Such names are loaded unchanged. Event ids are derived from the account name, and programs send names
+unchanged, so normalising a name would make an already loaded file count twice.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ _ZERO_WIDTH: Final = r"[\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069
 _HIDDEN = re.compile(rf"[^\S ]|  |{_ZERO_WIDTH}")
 _WARNINGS_MAX: Final = 3  # of each kind
 _ADVICE: Final = (
-    "If both are one customer, correct the name before the file's first load, or join the accounts afterwards "
+    "If both are one customer, correct the name before the file's first load, or join the accounts "
+    "afterwards "
     "(tallymark accounts join)"
 )
 

@@ -89,9 +89,9 @@ def look_at(
     *,
     now_ns: int = 0,
 ) -> FilePreview:
-    """Read a whole file without storing anything, with a reader for this alone. `on_rows` is told the number of rows so far.
+    """Read a whole file without storing anything, with a reader for this alone.
 
-    Periods are sealed as at `now_ns`.
+    `on_rows` is told the number of rows so far. Periods are sealed as at `now_ns`.
 
     Raises:
         UnclearError: cells have two readings.

@@ -17,17 +17,19 @@ _FIRST_REJECTS: Final = 5
 
 
 class Rejects:
-    """The file of rejected rows: CSV, with `REJECTED_COLUMNS` before the row's own. The first rejected row creates it.
+    """The file of rejected rows: CSV, with `REJECTED_COLUMNS` before the row's own.
 
-    Bytes that aren't UTF-8 are written unchanged, so that they are refused again when the file is loaded.
+    The first rejected row creates it. Bytes that aren't UTF-8 are written unchanged, so that they are refused
+    again when the file is loaded.
 
     Args:
         path: the file's path.
         header: the names of a row's own columns.
         options: with which the rows' file was loaded; then this one is loaded alike.
         replaces: whether an existing file may be replaced. If not, the next free name is taken, `x-2.csv` for
-            `x.csv`, because the existing file may have the only copy of another input's rejected rows, or belong to a
-            run that still goes on. If it turns out to have the same contents as the new file, the new one is deleted.
+            `x.csv`, because the existing file may have the only copy of another input's rejected rows, or
+            belong to a run that still goes on. If it turns out to have the same contents as the new file, the
+            new one is deleted.
 
     Attributes:
         path: the path that the file has, or would get.

@@ -1,7 +1,7 @@
 """Finds rows of a file that already count as part of a load.
 
-Ids are deduplicated separately for each load. If the same file is sent again without the load, the metric would treat its rows as
-new usage.
+Ids are deduplicated separately for each load. If the same file is sent again without the load, the metric
+would treat its rows as new usage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Finds corrected rows for an applied load that programs also sent as events. An applied load isn't compared with its metric again."""
+"""Finds corrected rows for an applied load that programs also sent as events.
+
+An applied load isn't compared with its metric again.
+"""
 
 from __future__ import annotations
 

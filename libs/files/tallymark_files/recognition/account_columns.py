@@ -55,7 +55,10 @@ def has_dates(column: Column) -> bool:
 
 
 def accounts_of(columns: Sequence[Column]) -> dict[str, str]:
-    """Return by column the account that its name would stand for. A column whose first rows are empty may have values later."""
+    """Return by column the account that its name would stand for.
+
+    A column whose first rows are empty may have values later.
+    """
     names = [
         column.name
         for column in columns
@@ -92,7 +95,8 @@ class AccountColumnsTable:
         for column in columns:
             if column.is_number and plain(column.name) in _DOUBTFUL:
                 raise InvalidRequestError(
-                    f"the column {column.name!r:.80} may or may not be an account: remove it, or rename it to a longer name for the account"
+                    f"the column {column.name!r:.80} may or may not be an account: remove it, or rename it "
+                    "to a longer name for the account"
                 )
         self.doubt: UnclearError | None = table.doubt
         self.zone = table.zone

@@ -33,7 +33,8 @@ VALUES: Final = (
     ("calls", "aufrufe", "requests", "minutes", "minuten", "hours", "stunden", "seconds", "tokens", "bytes", "gb", "mb", "kb",
      "gib", "volume", "duration", "count", "messages", "events", "seats", "storage"),
 )  # fmt: skip
-# What is counted one by one. All else that has values may have fractions in the next file, though the first one has none.
+# What is counted one by one. All else that has values may have fractions in the next file, though the first
+# one has none.
 COUNTED: Final = frozenset(
     {"anzahl", "calls", "aufrufe", "requests", "tokens", "bytes", "count", "messages", "events", "seats", "units", "segments"}
 )  # fmt: skip

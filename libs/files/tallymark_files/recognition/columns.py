@@ -142,7 +142,10 @@ def keys_of(columns: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 
 def column_of(key: str, columns: Sequence[str]) -> str | None:
-    """Return the column of a dimension: `Region` and `region` are one. None if there is none, or if several are alike."""
+    """Return the column of a dimension: `Region` and `region` are one.
+
+    None if there is none, or if several are alike.
+    """
     if key in columns:
         return key
     by_key = dict(keys_of(columns))
@@ -193,7 +196,10 @@ def find_account(columns: Sequence[Column]) -> str:
 
 
 def _has_more_cells(column: Column, other: Column) -> bool:
-    """Return whether a column has cells in many rows where another one has none. Labels of sums don't count."""
+    """Return whether a column has cells in many rows where another one has none.
+
+    Labels of sums don't count.
+    """
     count = sum(TOTAL.search(cell) is None for cell in column.cells)
     return _EMPTY_ONE_OF * (count - len(other.cells)) > count
 
@@ -229,7 +235,8 @@ def _no_account(columns: Sequence[Column]) -> UnclearError:
         and (not column.is_number or _NUMBERED.intersection(column.words) or _has_keys(column))
     ]
     return UnclearError(
-        f"no column name suggests accounts: name the account column (--account), one of {listed}, or the account that the "
+        f"no column name suggests accounts: name the account column (--account), one of {listed}, or the "
+        "account that the "
         "whole file belongs to (--one-account)",
         "account",
         _choices(sorted(possible, key=lambda column: not _has_keys(column))[:_CHOICES_MAX]),
@@ -415,7 +422,10 @@ def find_metrics(columns: Sequence[Column], existing: Set[str] = frozenset()) ->
 
 
 def find_ids(columns: Sequence[Column], used: set[str | None]) -> list[str]:
-    """Return the columns that may have ids of events, the likeliest first. Whether ids are unique shows only the whole file."""
+    """Return the columns that may have ids of events, the likeliest first.
+
+    Whether ids are unique shows only the whole file.
+    """
     found = [
         (words.IDS.index(plain(column.name)), column.name)
         for column in columns

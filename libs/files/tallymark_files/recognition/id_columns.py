@@ -1,7 +1,7 @@
 """Decides whether a column holds the ids of a file's events, and detects repeated ids.
 
-A column named `id` may also hold customer or product numbers. Rows with the same number then differ in content, which only the
-whole file reveals.
+A column named `id` may also hold customer or product numbers. Rows with the same number then differ in
+content, which only the whole file reveals.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def has_event_ids(table: Table, column: str) -> bool:
     """Return whether a column, whose name is that of ids, has an id for each event of a file.
 
     Raises:
-        UnclearError: it seems so, but some rows have an earlier row's id: they may be events that somebody has sent twice.
+        UnclearError: it seems so, but some rows have an earlier row's id: they may be events that somebody
+            has sent twice.
     """
     found = _repeated(table, column)
     if found is None or found.others * _FEW_ONE_OF > found.rows:
@@ -54,7 +55,8 @@ def check_repeats(table: Table, column: str) -> None:
 
 def _question(column: str, found: _Repeated) -> UnclearError:
     return UnclearError(
-        f"{found.repeated:,} row{'s have' if found.repeated > 1 else ' has'} an id in {column} that came before, such as "
+        f"{found.repeated:,} row{'s have' if found.repeated > 1 else ' has'} an id in {column} that came "
+        "before, such as "
         f"{found.first!r:.60}",
         "id",
         [
@@ -65,7 +67,10 @@ def _question(column: str, found: _Repeated) -> UnclearError:
 
 
 def _repeated(table: Table, column: str) -> _Repeated | None:
-    """Look at a column's cells; return None if they are no ids of events. Whole rows are compared only if an id comes again."""
+    """Look at a column's cells; return None if they are no ids of events.
+
+    Whole rows are compared only if an id comes again.
+    """
     found = _count(table, column, compares=False)
     return _count(table, column, compares=True) if found is not None and found.repeated else found
 

@@ -1,7 +1,8 @@
 """Reads JSON whose rows are stored under keys, as in `{"acme": {"minutes": 5}, "globex": {"minutes": 7}}` or `{"acme": 5, "globex": 7}`.
 
-A **path** lists the member names that lead to the object with the keys; it is empty for the row's own object. Each key becomes a
-row that also has the members of the enclosing objects. The key is in the column `*`, or in `usage.*` for the path `usage`.
+A **path** lists the member names that lead to the object with the keys; it is empty for the row's own object.
+Each key becomes a row that also has the members of the enclosing objects. The key is in the column `*`, or in
+`usage.*` for the path `usage`.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ def has_objects(documents: Sequence[dict[str, Any]], path: Path) -> bool:
 
 
 def rows_by_key(document: dict[str, Any], path: Path, *, of_objects: bool) -> Iterator[dict[str, Any]]:
-    """Yield an object for each key at a path. A document without such keys stays, so that the report counts it."""
+    """Yield an object for each key at a path.
+
+    A document without such keys stays, so that the report counts it.
+    """
     keyed = _object_at(document, path)
     rows = {
         key: value if of_objects else {VALUE: value}
@@ -82,7 +86,10 @@ def rows_by_key(document: dict[str, Any], path: Path, *, of_objects: bool) -> It
 
 
 def _is_value(value: Any, path: Path) -> bool:
-    """Return whether a key has a value, or a text that is refused as one. Texts of the row's own object are properties."""
+    """Return whether a key has a value, or a text that is refused as one.
+
+    Texts of the row's own object are properties.
+    """
     return is_number(value) or (bool(path) and isinstance(value, str))
 
 

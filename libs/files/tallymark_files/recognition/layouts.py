@@ -1,6 +1,7 @@
 """Detects where a file has its accounts: in a column, in the header, or in the keys of JSON objects.
 
-`arranged` gives the planner a table with one account per row, or refuses options that would load one account and drop the others.
+`arranged` gives the planner a table with one account per row, or refuses options that would load one account
+and drop the others.
 """
 
 from __future__ import annotations
@@ -84,7 +85,8 @@ def check_values(table: Table, plan: FilePlan) -> None:
     for measure in plan.mapping.measures:
         if measure.value is not None and not any(_is_in(measure.value, name) for name in table.key_members):
             raise InvalidRequestError(
-                f"{measure.value} belongs to all keys together, so it can't be taken for each of them: name a value of the keys' "
+                f"{measure.value} belongs to all keys together, so it can't be taken for each of them: name "
+                "a value of the keys' "
                 f"objects (--value), such as one of {_listed(sorted(table.key_members))}"
             )
 
@@ -227,7 +229,8 @@ def _one_of_several(account: Column, keyed: Keyed, said: Said) -> InvalidRequest
 
     value = f" and the values {of_all(said.value)} (--value)" if said.value else ""
     return InvalidRequestError(
-        f"the file has an object for each of {_listed(keyed.keys)}, and {account.name} is in one of them alone. To load all, name the "
+        f"the file has an object for each of {_listed(keyed.keys)}, and {account.name} is in one of them "
+        "alone. To load all, name the "
         f"accounts {of_all(account.name)} (--account){value}; to load one, name its account (--one-account)"
     )
 
@@ -249,14 +252,18 @@ def _by_keys(table: JsonTable, path: Path, said: Said, existing: Mapping[str, Me
 
 
 def _check_dimensions(schema: MetricSchema, keyed: Keyed) -> None:
-    """Refuse a metric that a load of one key's object has created. Its events have other properties, and would count twice."""
+    """Refuse a metric that a load of one key's object has created.
+
+    Its events have other properties, and would count twice.
+    """
     starts = tuple(f"{'_'.join(words_of(column_name(keyed.path, key)))}_" for key in keyed.keys)
     members = {plain(member) for member in keyed.members}
     for item in schema.filters:
         rests = [plain(item.key.removeprefix(start)) for start in starts if item.key.startswith(start)]
         if any(rest.startswith(member) for rest in rests for member in members):
             raise InvalidRequestError(
-                f"metric {schema.code} has the dimension {item.key}, so it was created by loading one account's object, and that "
+                f"metric {schema.code} has the dimension {item.key}, so it was created by loading one "
+                "account's object, and that "
                 "account would count twice: load the file into a new metric (--metric), and delete this one"
             )
 
@@ -297,7 +304,10 @@ def _ask_for_keys(columns: Sequence[Column], said: Said, choices: list[tuple[str
 
 
 def _check_separated(column: Column) -> None:
-    """Refuse the only column of a file if its name and its cells are whole lines of a table. Each line would be an account."""
+    """Refuse the only column of a file if its name and its cells are whole lines of a table.
+
+    Each line would be an account.
+    """
     for separator in _SEPARATORS:
         width = len(_split(column.name, separator))
         rows = [_split(cell, separator) for cell in column.cells]

@@ -69,7 +69,8 @@ def new_metrics(
                     )
     if len(sizes) > _METRICS_MAX:
         raise InvalidRequestError(
-            f"the column {mapping.metric} names {len(sizes)} new metrics, which is more than a file can create"
+            f"the column {mapping.metric} names {len(sizes)} new metrics, which is more than a file can "
+            "create"
         )
     return [
         MetricSchema(

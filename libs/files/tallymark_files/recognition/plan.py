@@ -95,7 +95,8 @@ def make_plan(
     )  # others may be mere numbers of rows
     if mapping.time is None and manner.at_ns is None and not has_ids and not manner.source:
         raise UnclearError(
-            "the file has no times and no ids, so identical rows from another day would look like duplicates: give the time "
+            "the file has no times and no ids, so identical rows from another day would look like "
+            "duplicates: give the time "
             "of its usage (--at), or a name for this file (--source)",
             "at",
             [],
@@ -219,7 +220,8 @@ class _Planner:
     def _outside_list(self) -> Sequence[Column]:
         """Return the columns among which account and time are looked for first.
 
-        Entries of a list are rows only where the usage is theirs: a log has a list of attempts beside the fields of the whole request.
+        Entries of a list are rows only where the usage is theirs: a log has a list of attempts beside the
+        fields of the whole request.
         """
         said, name = self._said, self._table.list_name
         if not name or _is_unfolded(self._table):
@@ -242,7 +244,8 @@ class _Planner:
         if said.one_account is not None:
             if said.account is not None:
                 raise InvalidRequestError(
-                    "give either a column of accounts (--account) or one account for all events (--one-account), not both"
+                    "give either a column of accounts (--account) or one account for all events "
+                    "(--one-account), not both"
                 )
             return None
         account = self._column(said.account, "--account")
@@ -313,7 +316,8 @@ class _Planner:
         if schema is not None and not schema.aggregation.has_values:
             if said.value:
                 raise InvalidRequestError(
-                    f"metric {schema.code} counts events and takes no values: leave --value out, or load into a metric that sums "
+                    f"metric {schema.code} counts events and takes no values: leave --value out, or load "
+                    "into a metric that sums "
                     "them (tallymark metrics create NAME --agg sum)"
                 )
             if said.value is None:
@@ -339,7 +343,8 @@ class _Planner:
         for column in self._columns:
             if column.name == pivots.VALUE:
                 raise InvalidRequestError(
-                    f"metric {schema.code} counts events, but the table has a column of values for each day or month: load them into a "
+                    f"metric {schema.code} counts events, but the table has a column of values for each day "
+                    "or month: load them into a "
                     "metric that sums them (tallymark metrics create NAME --agg sum)"
                 )
             if (
@@ -348,8 +353,10 @@ class _Planner:
                 and set(column.cells) - {"1", "1.0"}
             ):
                 raise InvalidRequestError(
-                    f"metric {schema.code} counts events, but the column {column.name} has values such as {column.cells[0]:.20}: "
-                    "load them into a metric that sums them (tallymark metrics create NAME --agg sum), or say that each row "
+                    f"metric {schema.code} counts events, but the column {column.name} has values such as "
+                    f"{column.cells[0]:.20}: "
+                    "load them into a metric that sums them (tallymark metrics create NAME --agg sum), or "
+                    "say that each row "
                     "counts 1 (--value '')"
                 )
 
@@ -369,8 +376,8 @@ class _Planner:
     def _properties(self, used: set[str | None], code: str) -> tuple[tuple[str, str], ...]:
         """Return the columns of properties: those by which usage can be broken down, and the dimensions of existing metrics.
 
-        Of a metric's events, only its own dimensions are stored. So a later load of the file makes the same events, though its
-        columns look different by then.
+        Of a metric's events, only its own dimensions are stored. So a later load of the file makes the same
+        events, though its columns look different by then.
         """
         said = self._said
         if said.properties is not None:
@@ -424,7 +431,8 @@ def _of_rows(mapping: Mapping, table: Table, where: tuple[Condition, ...]) -> Ma
     for name in (mapping.id, *(measure.value for measure in mapping.measures)):
         if name is not None and not is_within(name, list_name):
             raise InvalidRequestError(
-                f"{name} belongs to all entries of {list_name} together, so it can't be taken for each of them: choose columns that "
+                f"{name} belongs to all entries of {list_name} together, so it can't be taken for each of "
+                "them: choose columns that "
                 f"are all in {list_name}, or none"
             )
     return mapping
@@ -436,7 +444,8 @@ def _check_fits(measure: Measure, schema: MetricSchema | None) -> None:
         return
     has = f"the values of {measure.value}" if measure.value else "no values"
     raise InvalidRequestError(
-        f"metric {schema.code} exists, and is a {schema.aggregation.name.replace('_', ' ')}, but the file has {has}: give "
+        f"metric {schema.code} exists, and is a {schema.aggregation.name.replace('_', ' ')}, but the file "
+        f"has {has}: give "
         "another metric (--metric)"
     )
 
@@ -449,7 +458,8 @@ def _check_operations(mapping: Mapping, existing: MappingOf[str, MetricSchema]) 
     ]
     if mapping.operation is not None and others:
         raise InvalidRequestError(
-            f"{mapping.operation} can't be used for operations (--operation): {others[0]} counts no distinct values. For a "
+            f"{mapping.operation} can't be used for operations (--operation): {others[0]} counts no distinct "
+            "values. For a "
             "metric that sums, write removals as negative values"
         )
 
@@ -468,8 +478,8 @@ def _has_other_letters(table: Table, mapping: Mapping) -> bool:
 def _code_of(column: str | None, name: str, existing: Container[str]) -> str:
     """Return a code for a metric: its column of values says what is counted, or else the file's name.
 
-    A corrected file, and that of the next month, count for the same metric. So months and versions are left out of a name, unless a
-    metric has the whole name, or nothing else is in it.
+    A corrected file, and that of the next month, count for the same metric. So months and versions are left
+    out of a name, unless a metric has the whole name, or nothing else is in it.
     """
     if column is not None and columns.names_unit(column):
         return _coded(words_of(column))

@@ -54,7 +54,8 @@ class EventReader:
         sums: looks for rows with the sum of others; None: this reader has one of its own.
 
     Attributes:
-        conflict: why an event is refused whose id is stored with other content; "": it isn't, and counts as it is stored.
+        conflict: why an event is refused whose id is stored with other content; "": it isn't, and counts as
+            it is stored.
         has_other_ids: whether events have the ids, too, under which another load may have stored them.
     """
 

@@ -18,7 +18,8 @@ def estimate_warnings(table: Table, mapping: Mapping) -> list[str]:
     is_kept = RowFilter(mapping.where).keeps(rows.columns, len(rows.lines))
     return [
         f"rows have {text:.10} in {name}, so a later export may change their values. A changed row counts "
-        f"again unless its file replaces a load (--load). To load only final rows, require {name}!={text:.10} "
+        "again unless its file replaces a load (--load). To load only final rows, require "
+        f"{name}!={text:.10} "
         "(--where)"
         for name in names
         for text in rows.columns[name].filter(is_kept).drop_null().unique().to_pylist()

@@ -90,7 +90,10 @@ def sample_of(count: int) -> Ints:
 
 
 def given_ids(cells: pa.Array) -> list[str | int]:
-    """Return ids as the SDK takes them. An id that is a number equals the same id that a program gives as an integer."""
+    """Return ids as the SDK takes them.
+
+    An id that is a number equals the same id that a program gives as an integer.
+    """
     if pc.all(pc.string_is_ascii(cells)).as_py():
         texts: list[str | int] = pc.utf8_trim_whitespace(cells.fill_null("")).to_pylist()
     else:

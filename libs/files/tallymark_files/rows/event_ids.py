@@ -1,8 +1,9 @@
 """Derives event ids from the events' content, for files that have no ids.
 
-An id is a hash of account, metric, time, value, operation and properties, followed by the event's sequence number among identical
-events. The same usage therefore counts once however its file is formatted, and the second of two identical events also counts.
-Identical events in different files count once, unless a source name distinguishes the files.
+An id is a hash of account, metric, time, value, operation and properties, followed by the event's sequence
+number among identical events. The same usage therefore counts once however its file is formatted, and the
+second of two identical events also counts. Identical events in different files count once, unless a source
+name distinguishes the files.
 
 Rows that a filter excludes are numbered, too, so that a row has the same id under any filter. Otherwise two
 loads of one file with opposite filters would give two identical events one id, and one of them would be lost.

@@ -1,7 +1,7 @@
 """Determines how each column writes numbers and dates, when a cell first needs that decision.
 
-A column of whole numbers needs no decimal sign, and a column of ISO dates needs no day-month order. If a cell is ambiguous, the
-whole file is searched for an unambiguous cell.
+A column of whole numbers needs no decimal sign, and a column of ISO dates needs no day-month order. If a cell
+is ambiguous, the whole file is searched for an unambiguous cell.
 """
 
 from __future__ import annotations

@@ -26,7 +26,10 @@ FILTERED: Final = "rows that the filter excludes"
 def find_no_usage(
     rows: Rows, mapping: Mapping, lacks_account: Bools, left_out: Counter[str]
 ) -> tuple[Bools, Bools]:
-    """Return which rows are no usage, by what they lack, and which of these state a sum without a time. Count all in `left_out`."""
+    """Return which rows are no usage, by what they lack, and which of these state a sum without a time.
+
+    Count all in `left_out`.
+    """
     is_out: Bools = np.zeros(len(rows.lines), np.bool_)
     is_sum = np.zeros_like(is_out)
     lacks_time = np.zeros_like(is_out) if mapping.time is None else missing_in(rows.columns[mapping.time])

@@ -1,7 +1,7 @@
 """Detects subtotal rows of one account: `Total` in place of a region, or `acme Total` as the account.
 
-A region could really have that name. A row is therefore a suspected subtotal only if its value equals the sum of the account's
-other rows, for its time or for all times. The user then has to decide.
+A region could really have that name. A row is therefore a suspected subtotal only if its value equals the sum
+of the account's other rows, for its time or for all times. The user then has to decide.
 """
 
 from __future__ import annotations

@@ -110,7 +110,8 @@ def _account(text: str) -> int | str:
     if (match := _ROUNDED.fullmatch(text)) is not None:
         if len(match[1] or "") < int(match[2]):
             raise InvalidRequestError(
-                f"{text:.60} is a number that a spreadsheet has rounded: format the column as text, and save it again"
+                f"{text:.60} is a number that a spreadsheet has rounded: format the column as text, and save "
+                "it again"
             )
         text = str(int(Decimal(text)))
     if _WHOLE.fullmatch(text) is None:

@@ -1,7 +1,8 @@
 """Detects total rows, which reports have for each day or month, or at their end.
 
-Such a row has `Total` in place of a customer. A company could really have that name, and only the numbers in the whole file show
-which is meant. A file with such a name is therefore read one extra time before its rows count.
+Such a row has `Total` in place of a customer. A company could really have that name, and only the numbers in
+the whole file show which is meant. A file with such a name is therefore read one extra time before its rows
+count.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ class SumRows:
 
     Args:
         said: what the caller says of rows that may: `LEAVE_OUT` or `COUNT`; "": nothing.
-        search: shows all rows of the file to another one of this kind; None: the file is a pipe, whose rows so far have to do.
+        search: shows all rows of the file to another one of this kind; None: the file is a pipe, whose rows
+            so far have to do.
     """
 
     def __init__(self, said: str, search: Callable[[SumRows], None] | None) -> None:

@@ -27,7 +27,8 @@ def pieces(
         stream: UTF-8.
         line: the number of the stream's first line.
         end_of_rows: returns where the last whole row of some bytes ends; 0 if they have none.
-        is_waiting: returns whether reading on would wait for somebody to write. Then the rows so far are a piece.
+        is_waiting: returns whether reading on would wait for somebody to write. Then the rows so far are a
+            piece.
         may_be_cut: called if the last line has no line end; returns whether the file may still grow.
 
     Raises:

@@ -1,7 +1,8 @@
 """Opens a usage file from a path or a stream, and decompresses it if needed.
 
-The file type is detected from the first bytes, never from the name. A `SourceFile` can be reread from the start, because some
-files reveal only at their end how to parse their cells. A pipe is copied to a temporary file for this purpose.
+The file type is detected from the first bytes, never from the name. A `SourceFile` can be reread from the
+start, because some files reveal only at their end how to parse their cells. A pipe is copied to a temporary
+file for this purpose.
 """
 
 from __future__ import annotations
@@ -149,7 +150,10 @@ def unpacked(raw: io.BufferedReader) -> io.BufferedReader:
 
 
 def unpacked_head(head: bytes) -> bytes:
-    """Return the first unpacked bytes of a packed file that begins so. Damage is found when the rows are read."""
+    """Return the first unpacked bytes of a packed file that begins so.
+
+    Damage is found when the rows are read.
+    """
     stream = unpacked(io.BufferedReader(cast("io.RawIOBase", io.BytesIO(head))))
     found = b""
     with suppress(*UNPACKING_ERRORS):

@@ -1,7 +1,8 @@
 """The aggregation types: how each reduces a metric's events to a total, and the traits of each.
 
-Code that depends on a metric's aggregation reads the traits from `Aggregation`, and never keeps its own list of types. To add an
-aggregation, add a member to `AggType` and a case to `aggregation_of` and `Aggregation.total`; `make check` reports what is missing.
+Code that depends on a metric's aggregation reads the traits from `Aggregation`, and never keeps its own list
+of types. To add an aggregation, add a member to `AggType` and a case to `aggregation_of` and
+`Aggregation.total`; `make check` reports what is missing.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ class Aggregation(NamedTuple):
         min_: int | None = None,
         held: Held | None = None,
     ) -> int | None:
-        """Return the total of some events as a whole number, with `more_decimals`. Without events the optional statistics may be None."""
+        """Return the total of some events as a whole number, with `more_decimals`.
+
+        Without events the optional statistics may be None.
+        """
         total: int | None
         match self.name:
             case "count":

@@ -1,6 +1,7 @@
 """Converts 128-bit sums between Python ints, 16 bytes on the wire, and two 64-bit words in arrays.
 
-Totals can exceed the 64-bit integers of MessagePack and numpy. All encodings are two's complement and little-endian.
+Totals can exceed the 64-bit integers of MessagePack and numpy. All encodings are two's complement and
+little-endian.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Exact arithmetic for totals that need a division: averages, and levels integrated over time. Pure.
 
-Dividends and divisors stay arbitrary-precision integers throughout. `quotient` does the only division, as the last step.
+Dividends and divisors stay arbitrary-precision integers throughout. `quotient` does the only division, as the
+last step.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ _FINER: Final[int] = 10**QUOTIENT_DECIMALS
 
 
 def quotient(dividend: int, divisor: int) -> int:
-    """Return a quotient as a whole number with `QUOTIENT_DECIMALS`. A half is rounded to the even neighbour; `divisor` is above 0."""
+    """Return a quotient as a whole number with `QUOTIENT_DECIMALS`.
+
+    A half is rounded to the even neighbour; `divisor` is above 0.
+    """
     whole, rest = divmod(dividend * _FINER, divisor)
     return whole + (2 * rest + (whole & 1) > divisor)
 
@@ -29,7 +33,8 @@ class Held(NamedTuple):
     amount: int  # the level at the end of the range, or the current level if the range hasn't ended
     amount_ns: int  # the level integrated over time, in level times nanoseconds
     length_ns: int  # the elapsed length of the range
-    # `dividend / divisor` is level times time in the metric's `time_unit`; 0 for a metric without a time unit.
+    # `dividend / divisor` is level times time in the metric's `time_unit`; 0 for a metric without a time
+    # unit.
     dividend: int
     divisor: int  # the denominator of that fraction; at least 1
 
@@ -51,7 +56,10 @@ class Held(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The fields as text for messages, whose integers are limited to 64 bits. Empty if the level was zero throughout."""
+        """The fields as text for messages, whose integers are limited to 64 bits.
+
+        Empty if the level was zero throughout.
+        """
         amount, amount_ns, length_ns, dividend, divisor = self
         return (
             f"{amount} {amount_ns} {length_ns} {dividend} {divisor}"

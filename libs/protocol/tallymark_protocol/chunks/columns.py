@@ -1,7 +1,8 @@
 """Encodes one metric's events, given as lists or numpy arrays, into the chunk format of `layout`.
 
-A numpy column is validated by its minimum and maximum, never element by element. The module doesn't import numpy: any column with a
-`dtype` is treated as a numpy array. If an event is invalid, `events` encodes the events one by one and reports it.
+A numpy column is validated by its minimum and maximum, never element by element. The module doesn't import
+numpy: any column with a `dtype` is treated as a numpy array. If an event is invalid, `events` encodes the
+events one by one and reports it.
 """
 
 from __future__ import annotations
@@ -84,7 +85,10 @@ def columns_of(
     properties: dict[str, Any] | PropertySets | None,
     operations: Any,
 ) -> Columns | None:
-    """Check the columns of `chunk.prepare_columns`, and bring them into one form; None: they are empty. Raises as that function does."""
+    """Check the columns of `chunk.prepare_columns`, and bring them into one form; None: they are empty.
+
+    Raises as that function does.
+    """
     try:
         check_code(metric_code)
     except ValueError:
@@ -301,7 +305,8 @@ def _column(name: str, value: Any) -> Any:
             raise InvalidRequestError(f"{name} must have one dimension, not {value.ndim}")
         if kind == "S":
             raise InvalidRequestError(
-                f"{name}: arrays of bytes lose zeros at the end of a value; pass a list, or for ids rows of uint8"
+                f"{name}: arrays of bytes lose zeros at the end of a value; pass a list, or for ids rows of "
+                "uint8"
             )
         if kind not in "iuOUT" or not value.ndim:
             return _checked_kind(name, kind, value)

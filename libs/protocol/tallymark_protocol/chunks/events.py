@@ -1,16 +1,17 @@
 """Encodes the events of a call into chunks, in the column format of `layout`.
 
-This is the client side of the chunk format; `payload` reads it. The code is pure and on the hot path. It visits each event
-at most once per column, and detects absent and constant columns with `list.count`, which compares identities first.
-`columns` encodes input that the caller already passes as columns.
+This is the client side of the chunk format; `payload` reads it. The code is pure and on the hot path. It
+visits each event at most once per column, and detects absent and constant columns with `list.count`, which
+compares identities first. `columns` encodes input that the caller already passes as columns.
 
-Encoding has two steps. `prepare_events` and `prepare_columns` build **bodies**: chunks without producer id, sequence number
-and send time. `seal` prepends a header with those three fields, which fixes the chunk's bytes: a retry sends the same bytes.
-`encode_events` and `encode_columns` do both steps.
+Encoding has two steps. `prepare_events` and `prepare_columns` build **bodies**: chunks without producer id,
+sequence number and send time. `seal` prepends a header with those three fields, which fixes the chunk's
+bytes: a retry sends the same bytes. `encode_events` and `encode_columns` do both steps.
 
-An event that can't be encoded is left out and reported as a `BadEvent`; a body's `indices` list which of the caller's events
-it contains. The fast path assumes that all events are valid and stops at the first invalid event; only then is each event
-checked individually. A list of events that is too large for one chunk is split in half, recursively.
+An event that can't be encoded is left out and reported as a `BadEvent`; a body's `indices` list which of the
+caller's events it contains. The fast path assumes that all events are valid and stops at the first invalid
+event; only then is each event checked individually. A list of events that is too large for one chunk is split
+in half, recursively.
 """
 
 from __future__ import annotations
@@ -96,7 +97,8 @@ class Encoded(NamedTuple):
     bad: list[BadEvent]
 
 
-# --- both steps in one ------------------------------------------------------------------------------------------
+# --- both steps in one
+# ------------------------------------------------------------------------------------------
 
 
 def encode_events(
@@ -141,17 +143,18 @@ def _sealed(prepared: Prepared, producer_id: int, sequence: int, first_sent_ns: 
     return Encoded(chunks, prepared.bad)
 
 
-# --- events --------------------------------------------------------------------------------------------------
+# --- events
+# --------------------------------------------------------------------------------------------------
 
 
 def prepare_events(events: Sequence[Event], numbers: Mapping[str, int] | None = None) -> Prepared:
     """Make bodies of events.
 
-    `numbers` has the numbers of accounts by name. Events of other names are left out, as `unnamed`; None: no account may
-    be a name.
+    `numbers` has the numbers of accounts by name. Events of other names are left out, as `unnamed`; None: no
+    account may be a name.
 
-    Bad events are left out: an account id that isn't a whole number of 0..2^64-1; a value that is a bool, a float or
-    out of range; a naive or impossible timestamp; and any part that exceeds its limit.
+    Bad events are left out: an account id that isn't a whole number of 0..2^64-1; a value that is a bool, a
+    float or out of range; a naive or impossible timestamp; and any part that exceeds its limit.
 
     Raises:
         InvalidRequestError: an element of `events` is no `Event`.
@@ -194,7 +197,10 @@ def _code_section(code: str) -> bytes:
 
 
 def _single_body(event: Event, numbers: Mapping[str, int]) -> Body | None:
-    """Encode a single plain event to the same bytes in a fraction of the time. Return None if it isn't plain."""
+    """Encode a single plain event to the same bytes in a fraction of the time.
+
+    Return None if it isn't plain.
+    """
     account, value, time = event.account_id, event.value, event.timestamp
     if type(account) is str:
         account = numbers.get(account, account)
@@ -269,7 +275,8 @@ def _event_body(
     )
 
 
-# --- columns -------------------------------------------------------------------------------------------------
+# --- columns
+# -------------------------------------------------------------------------------------------------
 
 
 def prepare_columns(
@@ -284,19 +291,19 @@ def prepare_columns(
 ) -> Prepared:
     """Make bodies of columns.
 
-    A column is a numpy array of an integer type, an `array.array`, a memoryview, a list or another iterable, or one
-    value for all events. All columns have the same length.
+    A column is a numpy array of an integer type, an `array.array`, a memoryview, a list or another iterable,
+    or one value for all events. All columns have the same length.
 
     Args:
         metric_code: the metric of all events.
         account_ids: integers, or names.
         values: integers; strings for a COUNT_UNIQUE metric of strings.
-        timestamps_ns: nanoseconds since the Unix epoch; None: the time when the event is stored. Lists may hold
-            datetimes.
-        ids: event ids; None, alone or in a list, means no id. A numpy array of bytes with two dimensions has an id in each
-            row.
-        properties: by key one string for all events, or a list with a string or None (missing) for each; or the properties'
-            sets.
+        timestamps_ns: nanoseconds since the Unix epoch; None: the time when the event is stored. Lists may
+            hold datetimes.
+        ids: event ids; None, alone or in a list, means no id. A numpy array of bytes with two dimensions has
+            an id in each row.
+        properties: by key one string for all events, or a list with a string or None (missing) for each; or
+            the properties' sets.
         operations: of `OperationType`.
         numbers: as for `prepare_events`.
 
@@ -310,5 +317,6 @@ def prepare_columns(
         build = column_body if not numbers else partial(column_body, numbers=numbers)
         return Prepared(split(build, columns, range(columns.count)), [])
     except GIVE_UP:
-        # An event is bad, or of an unknown name: encode the events one by one, which finds it and sends the others.
+        # An event is bad, or of an unknown name: encode the events one by one, which finds it and sends the
+        # others.
         return prepare_events(events_of(columns), numbers)

@@ -1,9 +1,9 @@
 """The byte layouts of chunks and payloads: constants shared by the encoder, the native core and the docs.
 
-A **chunk** is what a client sends: one call's events as columns. The gateway splits chunks by partition and merges the
-chunks of many callers into one **payload** per partition. The payload's bytes go unchanged to the log, to
-followers and to disk. Chunks and payloads have the same *sections* and differ in their headers. Everything is little-endian and
-nothing is aligned or padded.
+A **chunk** is what a client sends: one call's events as columns. The gateway splits chunks by partition and
+merges the chunks of many callers into one **payload** per partition. The payload's bytes go unchanged to the
+log, to followers and to disk. Chunks and payloads have the same *sections* and differ in their headers.
+Everything is little-endian and nothing is aligned or padded.
 
 Chunk header (72 bytes)::
 
@@ -32,7 +32,8 @@ Chunk table entry (40 bytes)::
     0  u64 producer_id   8  u64 sequence   16  i64 first_sent_ns
     24 u32 checksum of the client's chunk  28  u32 event_count  32 u32 flags  36 u32 0
 
-A payload's events are in the order of its chunk table, and each chunk's events in the order of the client's chunk.
+A payload's events are in the order of its chunk table, and each chunk's events in the order of the client's
+chunk.
 
 Sections, in this order (n = event_count)::
 
@@ -51,9 +52,9 @@ Sections, in this order (n = event_count)::
 
 A property set is its properties sorted by key bytes, each key once:
 `u8 key_length, key, u16 value_length, value` (UTF-8). Equal sets have equal bytes. An id is in the typed
-canonical form of `identifiers.encode_event_id`. A text is a value that the value column cannot hold: tag 1 and UTF-8
-(the string of a COUNT_UNIQUE STRING event, `identifiers.encode_text`), or tag 2 and a u64 of at least 2^63 (a
-COUNT_UNIQUE UINT64 event). An event with a text has 0 in its value column.
+canonical form of `identifiers.encode_event_id`. A text is a value that the value column cannot hold: tag 1
+and UTF-8 (the string of a COUNT_UNIQUE STRING event, `identifiers.encode_text`), or tag 2 and a u64 of at
+least 2^63 (a COUNT_UNIQUE UINT64 event). An event with a text has 0 in its value column.
 """
 
 import struct

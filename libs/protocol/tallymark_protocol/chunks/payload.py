@@ -1,11 +1,11 @@
 """Server-side reading of chunks and payloads: validated once, then accessed by column position.
 
-The native core validates a peer's bytes and fills a **columns** array (int64[COLUMNS]) with the position of every section. The
-core's other functions then read without checks. A hostile count or length is rejected from the header alone, before anything
-after the header is read.
+The native core validates a peer's bytes and fills a **columns** array (int64[COLUMNS]) with the position of
+every section. The core's other functions then read without checks. A hostile count or length is rejected from
+the header alone, before anything after the header is read.
 
-`base` is the position in the buffer of the chunk's or payload's first byte; all positions in a columns array are
-absolute in that buffer.
+`base` is the position in the buffer of the chunk's or payload's first byte; all positions in a columns array
+are absolute in that buffer.
 """
 
 import struct

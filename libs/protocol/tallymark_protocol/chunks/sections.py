@@ -1,8 +1,8 @@
 """Encoders for the sections of a chunk: columns, tables, the body that combines them, and the header (`seal`).
 
-This module writes the sections of `layout` as a client sends them, each column from a whole list at once. `events` decides
-which events go into which chunk, and reports invalid events. On an invalid entry, a function here raises one of the
-exceptions in `GIVE_UP`, without identifying the entry.
+This module writes the sections of `layout` as a client sends them, each column from a whole list at once.
+`events` decides which events go into which chunk, and reports invalid events. On an invalid entry, a function
+here raises one of the exceptions in `GIVE_UP`, without identifying the entry.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class TooLarge(Exception):
     """The events don't fit into one chunk. `split` handles it."""
 
 
-# --- sealing -------------------------------------------------------------------------------------------------
+# --- sealing
+# -------------------------------------------------------------------------------------------------
 
 
 def seal(body: Body, *, producer_id: int, sequence: int, first_sent_ns: int, flags: int = 0) -> bytes:
@@ -125,7 +126,8 @@ def seal(body: Body, *, producer_id: int, sequence: int, first_sent_ns: int, fla
     return _SEAL.pack(lay.CHUNK_MAGIC, checksum) + covered + content
 
 
-# --- single columns, of lists --------------------------------------------------------------------------------
+# --- single columns, of lists
+# --------------------------------------------------------------------------------
 
 
 def packed(kind: str, numbers: Sequence[int]) -> bytes:
@@ -165,7 +167,10 @@ def account_column(accounts: list[Any], numbers: Mapping[str, int] = NO_NUMBERS)
 
 
 def number_column(numbers: list[int], default: int) -> tuple[int, bytes]:
-    """Encode i64 numbers; a column that has only `default` is absent. OverflowError: a number is out of range."""
+    """Encode i64 numbers; a column that has only `default` is absent.
+
+    OverflowError: a number is out of range.
+    """
     first = numbers[0]
     if not _is_constant(numbers):
         return lay.PLAIN, packed("q", numbers)
@@ -279,7 +284,10 @@ def ends(entries: Iterable[bytes]) -> bytes:
 
 
 def property_set(items: Iterable[tuple[Any, Any]]) -> bytes:
-    """Encode a property set canonically. TypeError: a key or value is no str; ValueError: one is out of bounds."""
+    """Encode a property set canonically.
+
+    TypeError: a key or value is no str; ValueError: one is out of bounds.
+    """
     encoded = sorted([(str.encode(key), str.encode(value)) for key, value in items])
     parts: list[bytes] = []
     for key, value in encoded:
@@ -297,8 +305,8 @@ def property_column(
 ) -> tuple[int, bytes, list[bytes]]:
     """Encode the properties column. Return the table's entries as well.
 
-    A row is any value that differs between different property sets. Each row is hashed, so it should have few parts.
-    `items_of` returns a row's items, and is called once for each different row.
+    A row is any value that differs between different property sets. Each row is hashed, so it should have few
+    parts. `items_of` returns a row's items, and is called once for each different row.
     """
     table: dict[bytes, int] = {b"": 0}
     numbers: dict[Any, int] = dict.fromkeys(rows, 0)

@@ -37,7 +37,8 @@ def window_of_cap(cap: Cap) -> CapWindow:
     if match is None:
         raise _invalid(
             cap,
-            f"every must be like 'minute', '5 hours', 'day', 'week', or 'month' without from_first_use, not {cap.every!r:.40}",
+            "every must be like 'minute', '5 hours', 'day', 'week', or 'month' without from_first_use, not "
+            f"{cap.every!r:.40}",
         )
     seconds = int(match[1] or 1) * _UNIT_S[match[2]]
     if cap.from_first_use:
@@ -49,7 +50,8 @@ def window_of_cap(cap: Cap) -> CapWindow:
     if _DAY_S % seconds:
         raise _invalid(
             cap,
-            f"a day can't be divided into windows of {cap.every}: choose another length, or set from_first_use",
+            f"a day can't be divided into windows of {cap.every}: choose another length, or set "
+            "from_first_use",
         )
     return CapWindow("clock", seconds * SECOND_NS)
 
@@ -85,7 +87,8 @@ def check_cap_code(code: str) -> None:
     """Check a cap's code. Raises InvalidRequestError."""
     if not isinstance(code, str) or not _CODE.fullmatch(code):
         raise InvalidRequestError(
-            f"the code of a cap must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ . : -, not {code!r:.100}",
+            f"the code of a cap must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ . : "
+            f"-, not {code!r:.100}",
             code=ErrorCode.INVALID_SCHEMA,
         )
 

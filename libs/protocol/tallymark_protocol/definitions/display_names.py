@@ -1,4 +1,7 @@
-"""Validation of the display names of metrics, features and caps, and their removal for older clients. Pure."""
+"""Validation of the display names of metrics, features and caps, and their removal for older clients.
+
+Pure.
+"""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
 """Validation and encoding of features and grants, which define what accounts may use. Pure.
 
-A **feature** lists the metrics whose events draw on it. A **grant** lets an account use an amount of a feature, either one time or
-recurring in each time window. Grants are stored as events of the metric `MetricKind.GRANTS` + the feature's code: the amount is the
-value, the grant id is the event id, and the other terms are properties. The log, the archive and backups therefore treat grants
-like usage.
+A **feature** lists the metrics whose events draw on it. A **grant** lets an account use an amount of a
+feature, either one time or recurring in each time window. Grants are stored as events of the metric
+`MetricKind.GRANTS` + the feature's code: the amount is the value, the grant id is the event id, and the other
+terms are properties. The log, the archive and backups therefore treat grants like usage.
 
-A feature with monthly usage and overage tracking (`books` in identifiers) has two more metrics, which only leaders write to: its
-accounts' overage, and its alerts. For such a feature the ledger also keeps each account's usage per month. A release that supports
-this tracking enables it for a feature when the feature is created or updated.
+A feature with monthly usage and overage tracking (`books` in identifiers) has two more metrics, which only
+leaders write to: its accounts' overage, and its alerts. For such a feature the ledger also keeps each
+account's usage per month. A release that supports this tracking enables it for a feature when the feature is
+created or updated.
 """
 
 from __future__ import annotations
@@ -161,13 +162,19 @@ def overage_and_alert_schemas(feature: Feature, decimals: int | None) -> tuple[M
 
 
 def check_not_overage_or_alerts(code: str, refused: str) -> None:
-    """Refuse to treat a feature's overage or alerts metric like any other; `refused` says what can't be done. Raises InvalidRequestError."""
+    """Refuse to treat a feature's overage or alerts metric like any other; `refused` says what can't be done.
+
+    Raises InvalidRequestError.
+    """
     if kind_of(code) in {MetricKind.OVERAGE, MetricKind.ALERTS}:
         raise _invalid(f"metrics such as {code!r:.80} hold a feature's overage or alerts, and {refused}")
 
 
 def overage_max_of(limit: Limit, max_overage: int | None) -> int:
-    """Return up to which overage a limit lets events be taken: 0 for a hard one, or UNLIMITED. Raises InvalidRequestError."""
+    """Return up to which overage a limit lets events be taken: 0 for a hard one, or UNLIMITED.
+
+    Raises InvalidRequestError.
+    """
     if limit not in get_args(Limit):
         raise InvalidRequestError(f"limit must be 'hard' or 'soft', not {limit!r:.40}")
     check_amount(max_overage)
@@ -196,7 +203,8 @@ def check_feature(feature: Feature) -> None:
         raise _invalid(f"the feature has a field of the wrong type: {error!s:.300}") from None
     if not _CODE.fullmatch(feature.code):
         raise _invalid(
-            f"code {feature.code!r:.100} must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ . : -"
+            f"code {feature.code!r:.100} must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z "
+            "0-9 _ . : -"
         )
     check_display_name(feature.name, f"the feature {feature.code!r}")
     if len(feature.draws) > limits.FEATURE_DRAWS_MAX:
@@ -262,7 +270,8 @@ def _check_types_of_rates(feature: Feature) -> None:
         for value, rate in draw.rates.items():
             if type(value) is not str:
                 raise _invalid(
-                    f"the keys of rates must be strings, not {value!r:.60}: use `otherwise` for the rate of all other values"
+                    f"the keys of rates must be strings, not {value!r:.60}: use `otherwise` for the rate of "
+                    "all other values"
                 )
             if type(rate) is not int:
                 raise _invalid(f"the rate of {value!r:.60} must be a whole number, not {rate!r:.40}")
@@ -278,7 +287,8 @@ def _check_rates(draw: Draw) -> None:
         return
     if draw.otherwise is None or draw.rate != 1:
         raise _invalid(
-            f"the draw of {metric} depends on a dimension: set `otherwise` to the rate of all other values, and omit `rate`"
+            f"the draw of {metric} depends on a dimension: set `otherwise` to the rate of all other values, "
+            "and omit `rate`"
         )
     if not all(0 <= rate <= most for rate in (draw.otherwise, *draw.rates.values())):
         raise _invalid(f"the rates of {metric} must be 0 to {most}")
@@ -289,7 +299,8 @@ def _check_rates(draw: Draw) -> None:
             raise _invalid(f"{text!r:.100} has a lone surrogate, which UTF-8 can't encode") from None
         if size > limits.PRICED_VALUE_BYTES_MAX:
             raise _invalid(
-                f"{text[:40]!r}… in the rates of {metric} has {size} bytes, more than {limits.PRICED_VALUE_BYTES_MAX}"
+                f"{text[:40]!r}… in the rates of {metric} has {size} bytes, more than "
+                f"{limits.PRICED_VALUE_BYTES_MAX}"
             )
 
 
@@ -318,7 +329,8 @@ def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
             )
         if not metric.aggregation.adds_up:
             raise _invalid(
-                f"metric {metric.code!r} is a {metric.agg_type.name}: only COUNT and SUM metrics draw on features"
+                f"metric {metric.code!r} is a {metric.agg_type.name}: only COUNT and SUM metrics draw on "
+                "features"
             )
     decimals = {metric.places for metric in metrics}
     if len(decimals) > 1:
@@ -342,7 +354,8 @@ def check_amount(amount: int | None) -> None:
     if amount is not None and (type(amount) is not int or not 0 <= amount <= limits.VALUE_MAX):
         raise InvalidRequestError(
             f"an amount must be a whole number from 0 to 2^63-1, not {amount!r:.40}: "
-            "for a feature with decimals, such as dollars, it is the stored integer that `scale(amount, decimals)` returns"
+            "for a feature with decimals, such as dollars, it is the stored integer that `scale(amount, "
+            "decimals)` returns"
         )
 
 
@@ -455,7 +468,10 @@ def revision_event(account: int, feature: str, grant: EventId, difference: int, 
 
 
 def _add_overage(properties: dict[str, str], overage_max: int) -> None:
-    """Write the highest overage behind the amount, as in `50000+1000`. Older releases refuse that, and would ignore a new property."""
+    """Write the highest overage behind the amount, as in `50000+1000`.
+
+    Older releases refuse that, and would ignore a new property.
+    """
     text = "unlimited" if overage_max == UNLIMITED else str(overage_max)
     properties["amount"] = f"{properties.get('amount', '')}+{text}"
 
@@ -469,7 +485,10 @@ def reserve_event(
     id: EventId,  # noqa: A002 - as in `Event`
     properties: Mapping[str, str] = {},
 ) -> Event:
-    """Return the event that reserves an amount for some time, for usage with some properties. Raises InvalidRequestError."""
+    """Return the event that reserves an amount for some time, for usage with some properties.
+
+    Raises InvalidRequestError.
+    """
     check_amount(amount)
     if not 0 < seconds <= limits.RESERVED_SECONDS_MAX:
         raise InvalidRequestError(
@@ -529,7 +548,10 @@ def hold_of(properties: Mapping[str, str]) -> Hold | None:
 
 
 def is_of_join(event_id: bytes) -> bool:
-    """Return whether an event of a grants metric is a step by which a join moves credits. Its id is in the typed form."""
+    """Return whether an event of a grants metric is a step by which a join moves credits.
+
+    Its id is in the typed form.
+    """
     return event_id.startswith(encode_event_id(JOIN_PREFIX))
 
 

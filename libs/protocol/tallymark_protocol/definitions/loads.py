@@ -49,7 +49,8 @@ def version_code(metric: str, mark: str) -> str:
 
     Args:
         metric: the code of the metric that has the load.
-        mark: 16 hexadecimal digits, which name the version. The versions that one file makes in several metrics share them.
+        mark: 16 hexadecimal digits, which name the version. The versions that one file makes in several
+            metrics share them.
     """
     return part_prefix(metric) + mark
 
@@ -83,7 +84,8 @@ def part_record(schema: MetricSchema, code: str, base: int) -> MetricRecord:
     """
     if schema.aggregation.counts_distinct:
         raise InvalidRequestError(
-            f"{schema.code!r} counts distinct values, which can't be subtracted from a total: it doesn't support loads",
+            f"{schema.code!r} counts distinct values, which can't be subtracted from a total: it doesn't "
+            "support loads",
             code=ErrorCode.INVALID_SCHEMA,
         )
     return make_record(
@@ -99,7 +101,8 @@ def with_parts(record: MetricRecord, parts: list[Part]) -> MetricRecord:
     """
     if len(parts) > limits.PARTS_MAX:
         raise InvalidRequestError(
-            f"{limits.PARTS_MAX} loads count for {record.schema.code!r} already: reload several of them as a single load",
+            f"{limits.PARTS_MAX} loads count for {record.schema.code!r} already: reload several of them as a "
+            "single load",
             code=ErrorCode.TOO_LARGE,
         )
     return msgspec.structs.replace(

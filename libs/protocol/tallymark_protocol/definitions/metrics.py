@@ -1,13 +1,15 @@
 """Validation and encoding of metric schemas.
 
-`validate` checks a schema, and `check_update` checks a change to a schema. A valid schema becomes a `MetricRecord`, which adds
-the metric's identity, its version and its time zone's transitions, so a reader needs no time zone database or other lookup.
-The coordinator stores these records, the log carries them, and replicas use only these records to fold events.
+`validate` checks a schema, and `check_update` checks a change to a schema. A valid schema becomes a
+`MetricRecord`, which adds the metric's identity, its version and its time zone's transitions, so a reader
+needs no time zone database or other lookup. The coordinator stores these records, the log carries them, and
+replicas use only these records to fold events.
 
-Schemas and records are always transmitted in the encoding defined here, never as plain structs: a threshold's value can need
-128 bits and MessagePack integers have 64, so the value is encoded as 16 bytes, signed, little-endian. Equal schemas have equal
-encodings, so the bytes can be compared and hashed directly. The order of dimensions, dimension values and thresholds is part of
-a schema, because totals refer to positions in those lists.
+Schemas and records are always transmitted in the encoding defined here, never as plain structs: a threshold's
+value can need 128 bits and MessagePack integers have 64, so the value is encoded as 16 bytes, signed,
+little-endian. Equal schemas have equal encodings, so the bytes can be compared and hashed directly. The order
+of dimensions, dimension values and thresholds is part of a schema, because totals refer to positions in those
+lists.
 """
 
 from __future__ import annotations
@@ -48,29 +50,32 @@ class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     uid: int  # of the hidden metric
     name: str  # of the load; "" for voided events
     subtracts: bool = False
-    # Only in a log: the ranges of event time in which the part counts, as start, end, start, end. A period keeps the parts that
-    # counted when it was sealed.
+    # Only in a log: the ranges of event time in which the part counts, as start, end, start, end. A period
+    # keeps the parts that counted when it was sealed.
     spans: list[int] = []
-    # Only in a log whose accounts have billing days, and seal their months at other times: when the part began to count, ended, began
-    # again, and so on. Each is the time by which periods were sealed then, or ~ a bound of `spans`. Empty: `spans` holds for all accounts.
+    # Only in a log whose accounts have billing days, and seal their months at other times: when the part
+    # began to count, ended, began again, and so on. Each is the time by which periods were sealed then, or ~
+    # a bound of `spans`. Empty: `spans` holds for all accounts.
     switches: list[int] = []
 
 
 class MetricRecord(msgspec.Struct, frozen=True):
     """A metric as the coordinator stores it and the log carries it."""
 
-    uid: int  # the create revision of the metric's key: a code that is deleted and created again is another metric
+    # the create revision of the metric's key: a code that is deleted and created again is another metric
+    uid: int
     version: int  # starts at 1 and rises by 1 with every change
     schema: MetricSchema
     zone: ZoneTable
     deleted: bool = False
-    # Only in a log, in a record that brings new clock changes to the partition: the first instant (ns) that no
-    # earlier event of the partition can have as its time. Days and periods that begin later follow `zone`.
+    # Only in a log, in a record that brings new clock changes to the partition: the first instant (ns) that
+    # no earlier event of the partition can have as its time. Days and periods that begin later follow `zone`.
     zone_from_ns: int | None = None
     parts: list[Part] = []  # by uid, those that count
 
 
-# --- rules ---------------------------------------------------------------------------------------------------
+# --- rules
+# ---------------------------------------------------------------------------------------------------
 
 
 def validate(schema: MetricSchema, *, check_zone: bool = True) -> None:
@@ -113,7 +118,8 @@ def _check_values(schema: MetricSchema, *, check_zone: bool) -> None:
             )
     if schema.retain_raw_days is not None and not 1 <= schema.retain_raw_days <= limits.RETAIN_RAW_DAYS_MAX:
         raise _invalid(
-            f"retain_raw_days must be 1 to {limits.RETAIN_RAW_DAYS_MAX}, or None, not {schema.retain_raw_days}"
+            f"retain_raw_days must be 1 to {limits.RETAIN_RAW_DAYS_MAX}, or None, not "
+            f"{schema.retain_raw_days}"
         )
     if schema.decimals is not None:
         if schema.aggregation.counts_distinct:
@@ -153,7 +159,8 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
             raise _invalid("a metric can't be its own source: name another metric")
         if source.type or source.value is not None or source.dimensions or source.account or source.where:
             raise _invalid(
-                "a source that names a metric can't have a type, value or dimensions: the events are counted unchanged"
+                "a source that names a metric can't have a type, value or dimensions: the events are counted "
+                "unchanged"
             )
         return
     _check_text(source.type, "the type of a source", limits.SOURCE_TYPE_BYTES_MAX)
@@ -161,7 +168,8 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         raise _invalid(f"a source needs the path of the value, as agg_type is {schema.agg_type.name}")
     if source.account and not source.type.startswith(OTLP_PREFIX):
         raise _invalid(
-            f"a CloudEvent's account is its subject: only a type that begins with {OTLP_PREFIX} can have an account path"
+            f"a CloudEvent's account is its subject: only a type that begins with {OTLP_PREFIX} can have an "
+            "account path"
         )
     if source.account and not schema.aggregation.has_values:
         raise _invalid(
@@ -187,7 +195,8 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         _check_text(key, "a source's dimension", limits.PROPERTY_KEY_BYTES_MAX)
         if not _PATH.fullmatch(path):
             raise _invalid(
-                f"{path!r:.80} is not a valid path: write $ and keys of the event's data, such as $.usage.tokens"
+                f"{path!r:.80} is not a valid path: write $ and keys of the event's data, such as "
+                "$.usage.tokens"
             )
 
 
@@ -204,8 +213,8 @@ def check_metric_code(code: str) -> None:
 def check_update(old: MetricSchema, new: MetricSchema) -> None:
     """Check a change of a metric's schema: thresholds may be added or retired, dimension values added, and a grace time set once.
 
-    Additions go to the end, because totals refer to positions. The name, the description and `retain_raw_days`
-    are free to change, because no total depends on them. `new` must have passed `validate`.
+    Additions go to the end, because totals refer to positions. The name, the description and
+    `retain_raw_days` are free to change, because no total depends on them. `new` must have passed `validate`.
 
     Raises:
         InvalidRequestError: the change isn't allowed; the message names the field.
@@ -224,16 +233,19 @@ def check_update(old: MetricSchema, new: MetricSchema) -> None:
             raise _invalid(f"{field} of a metric can't change: {_shown(old, field)} to {_shown(new, field)}")
     if old.grace_seconds not in {None, new.grace_seconds}:
         raise _invalid(
-            f"grace_seconds can be set once: it is already {old.grace_seconds}, and sealed periods depend on it"
+            f"grace_seconds can be set once: it is already {old.grace_seconds}, and sealed periods depend on "
+            "it"
         )
     if old.decimals not in {None, new.decimals}:
         raise _invalid(
-            f"decimals can be set once: it is already {old.decimals}, and stored values depend on it. {_ANOTHER_METRIC}"
+            f"decimals can be set once: it is already {old.decimals}, and stored values depend on it. "
+            f"{_ANOTHER_METRIC}"
         )
     if old.scaled not in {None, new.decimals} and new.decimals is not None and old.decimals is None:
         stored = f"have {old.scaled} decimals already" if old.scaled else "are whole units"
         raise _invalid(
-            f"with {new.decimals} decimals, stored values would mean something else: they {stored}. {_ANOTHER_METRIC}"
+            f"with {new.decimals} decimals, stored values would mean something else: they {stored}. "
+            f"{_ANOTHER_METRIC}"
         )
     if [dimension.key for dimension in old.filters] != [dimension.key for dimension in new.filters]:
         raise _invalid("the dimensions of a metric can't change, nor their order")
@@ -243,7 +255,10 @@ def check_update(old: MetricSchema, new: MetricSchema) -> None:
 
 
 def check_thresholds_update(old: list[AlertThreshold], new: list[AlertThreshold]) -> None:
-    """Check that a metric's thresholds keep their positions and their terms, but for retiring. Raises InvalidRequestError."""
+    """Check that a metric's thresholds keep their positions and their terms, but for retiring.
+
+    Raises InvalidRequestError.
+    """
     by_code = {threshold.code: threshold for threshold in new}
     for threshold in old:
         if threshold.code not in by_code:
@@ -273,8 +288,8 @@ def _check_dimension_update(key: str, before: list[str], after: list[str]) -> No
 def _check_types(schema: MetricSchema) -> None:
     if not isinstance(schema, MetricSchema):
         raise _invalid(f"a metric's schema must be a MetricSchema, not {type(schema).__name__}")
-    # Structs accept any field values. Converting the contents strictly finds wrong types and says where they are, but
-    # lets a dict pass for a struct, and a number for an enum's member.
+    # Structs accept any field values. Converting the contents strictly finds wrong types and says where they
+    # are, but lets a dict pass for a struct, and a number for an enum's member.
     for field, kind in (("agg_type", AggType), ("period_type", PeriodType), ("unique_type", UniqueType)):
         value = getattr(schema, field)
         if not isinstance(value, kind):
@@ -334,7 +349,8 @@ def _check_thresholds(thresholds: list[AlertThreshold]) -> None:
         raise _invalid(f"thresholds has {active} entries, more than {limits.THRESHOLDS_MAX}: retire some")
     if len(thresholds) > limits.THRESHOLD_POSITIONS_MAX:
         raise _invalid(
-            f"thresholds has {len(thresholds)} entries with the retired ones, more than {limits.THRESHOLD_POSITIONS_MAX}"
+            f"thresholds has {len(thresholds)} entries with the retired ones, more than "
+            f"{limits.THRESHOLD_POSITIONS_MAX}"
         )
     for index, threshold in enumerate(thresholds):
         name = f"thresholds[{index}]"
@@ -353,7 +369,8 @@ def _invalid(message: str) -> InvalidRequestError:
     return InvalidRequestError(message, code=ErrorCode.INVALID_SCHEMA)
 
 
-# --- records -------------------------------------------------------------------------------------------------
+# --- records
+# -------------------------------------------------------------------------------------------------
 
 
 def make_record(uid: int, schema: MetricSchema) -> MetricRecord:
@@ -391,10 +408,11 @@ def update_record(record: MetricRecord, schema: MetricSchema) -> MetricRecord:
     )
 
 
-# --- bytes ---------------------------------------------------------------------------------------------------
-# Structs are MessagePack maps with keys in the order of declaration. A field that a later version adds must be left
-# out of the bytes while it has its default (msgspec.UNSET does that), or every schema would compare as changed.
-# Unknown fields are refused, because they say something about counting that this version can't do.
+# --- bytes
+# --------------------------------------------------------------------------------------------------- Structs
+# are MessagePack maps with keys in the order of declaration. A field that a later version adds must be left
+# out of the bytes while it has its default (msgspec.UNSET does that), or every schema would compare as
+# changed. Unknown fields are refused, because they say something about counting that this version can't do.
 
 
 class _WireThreshold(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -445,7 +463,8 @@ _VALUE_BYTES = 16
 def canonical(schema: MetricSchema) -> bytes:
     """Return the bytes of a valid schema as logs have it: equal for equal schemas, different for different ones.
 
-    `decimals` and `source` are no part of it: no total depends on them, and the coordinator keeps them beside the record.
+    `decimals` and `source` are no part of it: no total depends on them, and the coordinator keeps them beside
+    the record.
     """
     return _encoder.encode(_to_wire(schema))
 
@@ -509,7 +528,10 @@ def shared_record(data: bytes, uid_min: int = 0) -> MetricRecord:
 
 
 def _check_parts(parts: list[Part]) -> None:
-    """Check that parts are in the order of their uids, and the ranges of each in that of time. Raises RemoteProtocolError."""
+    """Check that parts are in the order of their uids, and the ranges of each in that of time.
+
+    Raises RemoteProtocolError.
+    """
     if len(parts) > limits.PARTS_KNOWN_MAX or any(
         before.uid >= part.uid for before, part in itertools.pairwise(parts)
     ):

@@ -48,7 +48,8 @@ def check_name(text: str, what: str) -> None:
     """Check a plan's code, a group or a subscription's source. Raises InvalidRequestError."""
     if not isinstance(text, str) or not _NAME.fullmatch(text):
         raise _invalid(
-            f"{what} {text!r:.100} must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ . : -"
+            f"{what} {text!r:.100} must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ "
+            ". : -"
         )
 
 
@@ -144,7 +145,8 @@ def check_fits(allowance: Allowance, record: FeatureRecord) -> None:
     code = record.feature.code
     if record.books is None and record.feature.draws:
         raise _invalid(
-            f"the feature {code!r} was saved by a release without plans: update it once, even with unchanged settings"
+            f"the feature {code!r} was saved by a release without plans: update it once, even with unchanged "
+            "settings"
         )
     if record.books is None and (
         allowance.limit == "soft" or allowance.rollover is not None or allowance.caps

@@ -1,7 +1,7 @@
 """The copy of a voided event that is subtracted from totals, and the metadata stored with the copy. Pure.
 
-The copy is an event of a part, which is an internal metric. It has the voided event's properties, plus properties whose names
-start with `tallymark.`.
+The copy is an event of a part, which is an internal metric. It has the voided event's properties, plus
+properties whose names start with `tallymark.`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ def offset_in_id(event_id: str) -> int:
 def id_of_next(partition: int, offset: int) -> str:
     """Return the id under which new usage is stored that comes with the id of a voided event.
 
-    The place is that of the event which came with the id, also where an amended event stood in its place when it was voided.
+    The place is that of the event which came with the id, also where an amended event stood in its place when
+    it was voided.
     """
     return f"again {id_of_copy(partition, offset)}"
 
@@ -64,7 +65,10 @@ def copy_properties(
     reason: str,
     undeclared: Sequence[str],
 ) -> dict[str, str]:
-    """Return the properties of a copy. `undeclared` are the dimensions whose value was declared after the event came."""
+    """Return the properties of a copy.
+
+    `undeclared` are the dimensions whose value was declared after the event came.
+    """
     return {
         **properties,
         **{key: f"{UNDECLARED}{number}" for number, key in enumerate(undeclared)},

@@ -1,7 +1,8 @@
 """The message structs that form the bodies of frames, other than chunks and payloads.
 
-Structs are MessagePack arrays: a newer peer may append fields with defaults, and an older one ignores fields that it
-doesn't know. 128-bit sums are 16 bytes, little-endian, two's complement. Times are i64 ns, ranges half-open.
+Structs are MessagePack arrays: a newer peer may append fields with defaults, and an older one ignores fields
+that it doesn't know. 128-bit sums are 16 bytes, little-endian, two's complement. Times are i64 ns, ranges
+half-open.
 
 Frame types and their contents::
 

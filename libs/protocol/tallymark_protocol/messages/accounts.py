@@ -38,7 +38,10 @@ class StoreNameList(Message, frozen=True, tag="store_name_list"):
 
 
 class StoreForgetName(Message, frozen=True, tag="store_forget_name"):
-    """Have a partition's leader forget a name. The answer is an AccountsResult with the account, or with none."""
+    """Have a partition's leader forget a name.
+
+    The answer is an AccountsResult with the account, or with none.
+    """
 
     partition: int
     name: str

@@ -9,8 +9,8 @@ from tallymark_protocol.messages.base import Consistency, Message
 class StoreAlerts(Message, frozen=True, tag="store_alerts"):
     """Alert records of a partition from a position on, in log order, raised in [start_ns, end_ns).
 
-    `account_ids` and `metric_codes` select several accounts and metrics. A code in `metric_codes` stands for every
-    metric that ever had it, and need not exist.
+    `account_ids` and `metric_codes` select several accounts and metrics. A code in `metric_codes` stands for
+    every metric that ever had it, and need not exist.
     """
 
     partition: int
@@ -44,7 +44,8 @@ class AlertRecord(Message, frozen=True):
     partition: int
     position: int  # rises by 1 per alert record, and by more where an earlier log was restored
     account: str = ""  # the account's name, if it has one
-    # Of a feature's alert, whose `value_at_cross` is what was used: what recurring grants include (-1: no limit), and what is left.
+    # Of a feature's alert, whose `value_at_cross` is what was used: what recurring grants include (-1: no
+    # limit), and what is left.
     standing: tuple[int, int] | None = None
     # Of a cap's alert, whose `standing` is that of the count: the cap's code, and the value of its dimension.
     cap: str = ""
@@ -66,9 +67,9 @@ class AlertsResult(Message, frozen=True):
 
 
 class StoreTail(Message, frozen=True, tag="store_tail"):
-    """Ask a store for new alert records of partitions that it leads. It answers at the first record, or after the wait.
+    """Ask a store for new alert records of partitions that it leads.
 
-    It refuses at once a partition that it doesn't lead.
+    It answers at the first record, or after the wait. It refuses at once a partition that it doesn't lead.
     """
 
     positions: dict[int, int]  # by partition the position to read from
@@ -83,8 +84,8 @@ class TailPart(Message, frozen=True):
     partition: int
     alerts: list[AlertRecord]
     end: int  # behind the last record that the partition has without a gap from `start` on
-    # The partition has, and will ever have, no record between the requested position and this one; -1: they are
-    # equal.
+    # The partition has, and will ever have, no record between the requested position and this one; -1: they
+    # are equal.
     start: int = -1
 
 
@@ -125,16 +126,18 @@ class AlertsFetch(Message, frozen=True, tag="alerts_fetch"):
 class AlertsBatch(Message, frozen=True):
     """The answer to AlertsFetch: matching alerts, in order within each partition.
 
-    `next` is the `since` that goes on after them, and after alerts that don't match. It names every partition.
+    `next` is the `since` that goes on after them, and after alerts that don't match. It names every
+    partition.
     """
 
     alerts: list[AlertRecord]
     next: dict[int, int]
 
 
-# Calls that change webhooks, senders and keys have `as_of`: the coordinator's revision as of which their caller knows these, from the answer
-# to a list. Whatever others have changed since stays: the error is CHANGED, or NOT_FOUND where a call deletes what was created anew. 0, as
-# from older clients: that doesn't matter.
+# Calls that change webhooks, senders and keys have `as_of`: the coordinator's revision as of which their
+# caller knows these, from the answer to a list. Whatever others have changed since stays: the error is
+# CHANGED, or NOT_FOUND where a call deletes what was created anew. 0, as from older clients: that doesn't
+# matter.
 
 
 class WebhookCreate(Message, frozen=True, tag="webhook_create"):

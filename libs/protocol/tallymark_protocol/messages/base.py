@@ -49,8 +49,8 @@ class Message(msgspec.Struct, array_like=True, frozen=True):
     """Base of every message body."""
 
 
-# `as_of`, `lag` and `silence_ms` describe the copy that answered a read. `as_of` is the applied offset at which the
-# answer was computed. `lag` is the number of offsets up to the high watermark, as that copy last heard of it, that
-# are not counted; at a leader it is 0, except for STALE reads while the fold is behind. A copy that is cut off hears
-# of no newer high watermark, so `silence_ms` is the time since it last heard from a leader: 0 at a leader, -1 if it
-# hasn't heard from one since it started.
+# `as_of`, `lag` and `silence_ms` describe the copy that answered a read. `as_of` is the applied offset at
+# which the answer was computed. `lag` is the number of offsets up to the high watermark, as that copy last
+# heard of it, that are not counted; at a leader it is 0, except for STALE reads while the fold is behind. A
+# copy that is cut off hears of no newer high watermark, so `silence_ms` is the time since it last heard from
+# a leader: 0 at a leader, -1 if it hasn't heard from one since it started.

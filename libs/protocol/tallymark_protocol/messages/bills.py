@@ -84,8 +84,8 @@ class QueryBills(Message, frozen=True, tag="query_bills"):
     metrics: list[str] | None = None  # None: all
     features: list[str] | None = None
     group_by: list[str] = []  # each metric is grouped by those of the keys that it has
-    # Open adjustments are left out. For one metric or feature, a period that is no month's name is its own, as in a query.
-    # With an account, empty lines are there, too.
+    # Open adjustments are left out. For one metric or feature, a period that is no month's name is its own,
+    # as in a query. With an account, empty lines are there, too.
     by_line: bool = False
     cursor: str = ""
     limit: int = 2_000  # of accounts
@@ -148,7 +148,9 @@ class View(enum.IntEnum):
 
     SHOWN = 0
     CLOSING = 1  # lines have groups by all dimensions; bills that are running or closed have no lines
-    REVIEW = 2  # as CLOSING for closed lines, with the lines as they would be now in `present`, and with their adjustments
+    # as CLOSING for closed lines, with the lines as they would be now in `present`, and with their
+    # adjustments
+    REVIEW = 2
     SHARE = 3  # as REVIEW for features and plans alone, as if no bill were closed
 
 
@@ -221,7 +223,10 @@ class OpenSinceResult(Message, frozen=True):
 
 
 class BillsStore(Message, frozen=True, tag="bills_store"):
-    """Close bills of a month, unless they are closed, and settle their adjustments. The answer is a BillsChanged."""
+    """Close bills of a month, unless they are closed, and settle their adjustments.
+
+    The answer is a BillsChanged.
+    """
 
     month: int
     as_of: int  # of the read
@@ -241,7 +246,10 @@ class BillsWatch(Message, frozen=True, tag="bills_watch"):
 
 
 class ClosingEnd(Message, frozen=True, tag="closing_end"):
-    """All other bills of a month that had ended by an instant are closed without lines. The answer is a BillsChanged."""
+    """All other bills of a month that had ended by an instant are closed without lines.
+
+    The answer is a BillsChanged.
+    """
 
     month: int
     ended_ns: int
@@ -252,7 +260,10 @@ class ClosingEnd(Message, frozen=True, tag="closing_end"):
 
 
 class BillsAdjust(Message, frozen=True, tag="bills_adjust"):
-    """Store adjustments, but for accounts that another review has come to since the read. The answer is a BillsChanged."""
+    """Store adjustments, but for accounts that another review has come to since the read.
+
+    The answer is a BillsChanged.
+    """
 
     as_of: int
     accounts: list[int]  # all that were reviewed

@@ -7,7 +7,10 @@ from tallymark_protocol.messages.single_changes import CallOrder
 
 
 class ClockAdvance(Message, frozen=True, tag="clock_advance"):
-    """Move the test clock forward. The answer is a ClockTime, and comes when everything that was due has happened."""
+    """Move the test clock forward.
+
+    The answer is a ClockTime, and comes when everything that was due has happened.
+    """
 
     order: CallOrder
     months: int = 0  # calendar months in UTC; they count first
@@ -16,7 +19,10 @@ class ClockAdvance(Message, frozen=True, tag="clock_advance"):
 
 
 class ClockWatch(Message, frozen=True, tag="clock_watch"):
-    """Acknowledge an announcement of the test clock's time, and wait for the next one. The answer is a ClockTime."""
+    """Acknowledge an announcement of the test clock's time, and wait for the next one.
+
+    The answer is a ClockTime.
+    """
 
     seen: int = 0  # `ClockTime.announcement`; 0: answer at once
 

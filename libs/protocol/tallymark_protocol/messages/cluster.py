@@ -26,12 +26,16 @@ class PartitionStatus(Message, frozen=True):
         str, int
     ] = {}  # only from the leader: the offsets that each copy lacks, by node id; learners too
     copy_id: str = ""
-    # The log time by which periods are sealed until a restore is ended; -1: they are sealed by each event's log time.
+    # The log time by which periods are sealed until a restore is ended; -1: they are sealed by each event's
+    # log time.
     restored_ns: int = -1
 
 
 class StoreEndRestore(Message, frozen=True, tag="store_end_restore"):
-    """End a restore at a partition's leader: it seals periods by log time again. The answer is a PartitionStatus."""
+    """End a restore at a partition's leader: it seals periods by log time again.
+
+    The answer is a PartitionStatus.
+    """
 
     partition: int
 
@@ -81,8 +85,8 @@ class StoreBackup(Message, frozen=True, tag="store_backup"):
 
     partition: int
     digest: bool = False  # also return the state's digest, which stops the store for a moment
-    # A new name for what is kept: then the answer comes at once, and lists no file of the checkpoint. With "", and at an older
-    # store, the store chooses the name, and lists all files.
+    # A new name for what is kept: then the answer comes at once, and lists no file of the checkpoint. With
+    # "", and at an older store, the store chooses the name, and lists all files.
     token: str = ""
     is_kept: bool = False  # the token names what is kept already: list its checkpoint's files
     # For a move: keep only the log, from this offset on; -1: all of a backup.
@@ -149,7 +153,10 @@ class ClusterDrain(Message, frozen=True, tag="cluster_drain"):
 
 
 class ClusterRebalance(Message, frozen=True, tag="cluster_rebalance"):
-    """Spread replicas and leaderships evenly, including over new stores. A `replication_factor` of 0 keeps the replica count."""
+    """Spread replicas and leaderships evenly, including over new stores.
+
+    A `replication_factor` of 0 keeps the replica count.
+    """
 
     replication_factor: int = 0
 

@@ -1,7 +1,7 @@
 """Messages for corrections, and for the adjustments that corrections cause in sealed periods.
 
-A correction is stored in each partition whose events it covers. Each call therefore names one partition, and the caller sends it
-to every affected partition.
+A correction is stored in each partition whose events it covers. Each call therefore names one partition, and
+the caller sends it to every affected partition.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ class CorrectionRevert(CorrectionPreview, frozen=True, tag="correction_revert"):
 
 
 class TotalChange(Message, frozen=True):
-    """An account's total in a billing period, without and with a correction. A total is 16 bytes; None: there is none."""
+    """An account's total in a billing period, without and with a correction.
+
+    A total is 16 bytes; None: there is none.
+    """
 
     account_id: int
     metric_code: str
@@ -121,7 +124,9 @@ class CorrectionsPage(Message, frozen=True):
 
     corrections: list[CorrectionInfo]
     cursor: int = 0  # of the next page; 0: there is none
-    steps: int = 0  # for the cursor -1; grows whenever a correction changes the metric's totals in the partition, also that of another metric
+    # for the cursor -1; grows whenever a correction changes the metric's totals in the partition, also that
+    # of another metric
+    steps: int = 0
 
 
 class Settlement(Message, frozen=True):
@@ -236,5 +241,6 @@ class StoreCorrections(Message, frozen=True, tag="store_corrections"):
 
     call: CorrectionCall
     second_metrics: list[str] = []  # that count the metric's events as well, or once did
-    # The times in which joins concern accounts, as `joins.Term` has them. A review makes the adjustments of these.
+    # The times in which joins concern accounts, as `joins.Term` has them. A review makes the adjustments of
+    # these.
     joined: list[tuple[int, dict[int, int], dict[int, int] | None]] = []

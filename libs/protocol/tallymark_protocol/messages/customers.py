@@ -1,4 +1,7 @@
-"""Messages that list a feature's customers. A gateway asks each partition's leader, and merges the first rows (ADR 57)."""
+"""Messages that list a feature's customers.
+
+A gateway asks each partition's leader, and merges the first rows (ADR 57).
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,10 @@ class CustomerList(Message, frozen=True, tag="customer_list"):
 
 
 class StoreCustomers(Message, frozen=True, tag="store_customers"):
-    """Ask a partition's leader for the first rows among as many accounts as it reads in a moment. The answer is a StoreCustomersResult."""
+    """Ask a partition's leader for the first rows among as many accounts as it reads in a moment.
+
+    The answer is a StoreCustomersResult.
+    """
 
     partition: int
     call: CustomerList

@@ -93,7 +93,8 @@ class ChunkOutcome(Message, frozen=True):
     # (index in the payload's part of the chunk, reason, offset of the original or -1), for events not stored
     exceptions: list[tuple[int, int, int]] = []
     error: WireError | None = None
-    # The chunk was stored before a move, with events that other partitions have now. Offset and exceptions are of all these events.
+    # The chunk was stored before a move, with events that other partitions have now. Offset and exceptions
+    # are of all these events.
     is_shared: bool = False
 
 
@@ -123,13 +124,16 @@ class StoreEvents(Message, frozen=True, tag="store_events"):
     refused: bool = False  # count the refused events instead; needs an account and a metric
     # Only events below this offset, such as the `as_of` of totals that are shown beside refused events.
     end_offset: int = 2**63 - 1
-    # Only events with one of these ids, in their canonical form. An id that a leader remembers for the account and the metric stands
-    # for the remembered event alone. An older store may pass over both choices, so callers check the events.
+    # Only events with one of these ids, in their canonical form. An id that a leader remembers for the
+    # account and the metric stands for the remembered event alone. An older store may pass over both choices,
+    # so callers check the events.
     event_ids: list[bytes] = []
     corrected: bool = False  # also the events that corrections have taken out
-    # For uniting sets: the events have no ids, their strings are hashed, and an erased account has its events, too.
+    # For uniting sets: the events have no ids, their strings are hashed, and an erased account has its
+    # events, too.
     as_members: bool = False
-    # The newest events of the log, the newest first, also refused ones. Only account, metric, ids and limit choose among them.
+    # The newest events of the log, the newest first, also refused ones. Only account, metric, ids and limit
+    # choose among them.
     latest: bool = False
     only_refused: bool = False  # of the latest events
     unsealed: bool = False  # as in StoreTotals
@@ -170,7 +174,10 @@ class EventsResult(Message, frozen=True):
 
 
 class QueryLatest(Message, frozen=True, tag="query_latest"):
-    """The newest events of all partitions, the newest first, also refused ones. The answer is an EventsPage."""
+    """The newest events of all partitions, the newest first, also refused ones.
+
+    The answer is an EventsPage.
+    """
 
     account_id: int | None = None
     metric_code: str | None = None
@@ -210,14 +217,20 @@ class EventsPage(Message, frozen=True):
 
 
 class StoreWithdraw(Message, frozen=True, tag="store_withdraw"):
-    """Have a partition's leader take back what a chunk of taking events has stored. The answer is a Withdrawn."""
+    """Have a partition's leader take back what a chunk of taking events has stored.
+
+    The answer is a Withdrawn.
+    """
 
     partition: int
     payload: bytes  # the chunk's
 
 
 class TakeWithdraw(Message, frozen=True, tag="take_withdraw"):
-    """Take back what a chunk of taking events has stored, if it was: its caller got a refusal. The answer is a Withdrawn."""
+    """Take back what a chunk of taking events has stored, if it was: its caller got a refusal.
+
+    The answer is a Withdrawn.
+    """
 
     chunk: bytes  # as it was sent
 

@@ -1,4 +1,7 @@
-"""Messages for billing days, monthly feature usage and refused takes. A gateway forwards each call to the partition's leader."""
+"""Messages for billing days, monthly feature usage and refused takes.
+
+A gateway forwards each call to the partition's leader.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ class BillingSet(Message, frozen=True, tag="billing_set"):
 
 
 class BillingResult(Message, frozen=True):
-    """An account's billing day and time zone, and a month. Before the first billing day, months are those of UTC's calendar."""
+    """An account's billing day and time zone, and a month.
+
+    Before the first billing day, months are those of UTC's calendar.
+    """
 
     day: int = 0  # 0: the account has none
     zone: str = ""
@@ -40,7 +46,10 @@ class BillingResult(Message, frozen=True):
 
 
 class BillingMonths(Message, frozen=True, tag="billing_months"):
-    """Ask for the months that a period stands for, of a partition's accounts with a billing day. The answer is a MonthsPage."""
+    """Ask for the months that a period stands for, of a partition's accounts with a billing day.
+
+    The answer is a MonthsPage.
+    """
 
     partition: int
     metric_code: str  # whose periods the accounts had before their billing days
@@ -50,7 +59,10 @@ class BillingMonths(Message, frozen=True, tag="billing_months"):
 
 
 class FeatureMonths(Message, frozen=True, tag="feature_months"):
-    """Ask what an account has used of a feature in the months that a period stands for. The answer is a MonthsPage."""
+    """Ask what an account has used of a feature in the months that a period stands for.
+
+    The answer is a MonthsPage.
+    """
 
     account_id: int
     feature: str

@@ -109,7 +109,10 @@ class Entitlement(Message, frozen=True, tag="entitlement"):
 
 
 class ShareGet(Message, frozen=True, tag="share_get"):
-    """Reserve a part of what an account has left, from which the caller answers takes itself (ADR 39). The answer is a Share."""
+    """Reserve a part of what an account has left, from which the caller answers takes itself (ADR 39).
+
+    The answer is a Share.
+    """
 
     account_id: int
     metric_code: str

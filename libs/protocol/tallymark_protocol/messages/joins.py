@@ -13,7 +13,10 @@ class JoinCredit(Message, frozen=True):
 
 
 class AccountJoin(Message, frozen=True, tag="account_join"):
-    """Have an account's usage count for another account. The answer is a JoinsResult; the caller then moves the credits."""
+    """Have an account's usage count for another account.
+
+    The answer is a JoinsResult; the caller then moves the credits.
+    """
 
     account_id: int
     into_id: int
@@ -30,7 +33,10 @@ class AccountSeparate(Message, frozen=True, tag="account_separate"):
 
 
 class JoinSettle(Message, frozen=True, tag="join_settle"):
-    """Say that the credits of an account's last join or separation have moved. The answer is a JoinsResult."""
+    """Say that the credits of an account's last join or separation have moved.
+
+    The answer is a JoinsResult.
+    """
 
     account_id: int
     found: int  # as in AccountJoin
@@ -80,7 +86,10 @@ class JoinsResult(Message, frozen=True):
 
 
 class QueryJoins(Message, frozen=True, tag="query_joins"):
-    """Have a query node go by the joins as of a revision of the coordinator. The answer is a JoinsResult without joins."""
+    """Have a query node go by the joins as of a revision of the coordinator.
+
+    The answer is a JoinsResult without joins.
+    """
 
     revision: int
 

@@ -55,7 +55,10 @@ class KeysResult(Message, frozen=True):
 
 
 class KeyToken(Message, frozen=True, tag="key_token"):
-    """Return a token by which a customer reads the totals of one account. It ends with the key that makes this call."""
+    """Return a token by which a customer reads the totals of one account.
+
+    It ends with the key that makes this call.
+    """
 
     account_id: int
     seconds: int

@@ -10,7 +10,10 @@ from tallymark_protocol.periods.zones import ZoneTable
 
 
 class StoreSources(Message, frozen=True, tag="store_sources"):
-    """Ask a store to say when it knows the sources of metrics, and features, as of a revision. The answer is a SourcesKnown."""
+    """Ask a store to say when it knows the sources of metrics, and features, as of a revision.
+
+    The answer is a SourcesKnown.
+    """
 
     revision: int  # of the sources
     features: int = 0  # of the features
@@ -21,7 +24,8 @@ class SourcesKnown(Message, frozen=True):
 
     revision: int
     first_offset: int = -1  # of StoreMetric with a code: from which on the partition counts for the metric
-    # Of StoreMetric with a source: from which offset on the leaders go by it, whichever lead; -1: the metric has another source by now.
+    # Of StoreMetric with a source: from which offset on the leaders go by it, whichever lead; -1: the metric
+    # has another source by now.
     source_offset: int = -1
 
 
@@ -32,7 +36,10 @@ class MetricCreate(Message, frozen=True, tag="metric_create"):
 
 
 class Found(Message, frozen=True):
-    """The version of a metric or a feature that a caller has read. A call that names it changes no other: the error is CHANGED."""
+    """The version of a metric or a feature that a caller has read.
+
+    A call that names it changes no other: the error is CHANGED.
+    """
 
     uid: int = 0  # 0: there was none
     version: int = 0
@@ -56,21 +63,25 @@ class MetricList(Message, frozen=True, tag="metric_list"):
     """All metrics."""
 
     zones_of: list[str] = []  # codes of the metrics whose clock changes to return as well
-    # Types of CloudEvents that the caller is about to store: refuse a caller whose key doesn't cover all metrics that count them.
+    # Types of CloudEvents that the caller is about to store: refuse a caller whose key doesn't cover all
+    # metrics that count them.
     types: list[str] = []
-    # How many aggregations the caller's release knows. The answer leaves out metrics with later ones, which the caller couldn't read.
+    # How many aggregations the caller's release knows. The answer leaves out metrics with later ones, which
+    # the caller couldn't read.
     aggregations: int = FIRST_AGGREGATIONS
 
 
-# A load has versions, which are known by their codes. Calls of older clients name none: they mean what the load has when the call
-# arrives. `found_ns` is when the load was applied or reverted last, as the caller knows it. If another call has applied or reverted
-# the load since, the error is CHANGED; -1: that doesn't matter.
+# A load has versions, which are known by their codes. Calls of older clients name none: they mean what the
+# load has when the call arrives. `found_ns` is when the load was applied or reverted last, as the caller
+# knows it. If another call has applied or reverted the load since, the error is CHANGED; -1: that doesn't
+# matter.
 
 
 class LoadCreate(Message, frozen=True, tag="load_create"):
-    """Begin a load, whose events are staged. With `replaces`: a new version of a load that there may be already.
+    """Begin a load, whose events are staged.
 
-    With `replaces` and a code, the version is incomplete, and no call applies it, until a call without `replaces` names the code.
+    With `replaces`: a new version of a load that there may be already. With `replaces` and a code, the
+    version is incomplete, and no call applies it, until a call without `replaces` names the code.
     """
 
     metric_code: str
@@ -116,7 +127,10 @@ class LoadList(Message, frozen=True, tag="load_list"):
 
 
 class VoidsOpen(Message, frozen=True, tag="voids_open"):
-    """Prepare a metric for voided events. The answer has a load without a name, whose `code` takes their copies."""
+    """Prepare a metric for voided events.
+
+    The answer has a load without a name, whose `code` takes their copies.
+    """
 
     metric_code: str
 
@@ -150,7 +164,10 @@ class LoadsResult(Message, frozen=True):
 
 
 class StoreMetric(Message, frozen=True, tag="store_metric"):
-    """Have a partition's leader commit the changes of metrics as of a revision. The answer is a SourcesKnown."""
+    """Have a partition's leader commit the changes of metrics as of a revision.
+
+    The answer is a SourcesKnown.
+    """
 
     partition: int
     revision: int
@@ -166,7 +183,8 @@ class MetricBegins(Message, frozen=True, tag="metric_begins"):
 
     code: str
     revision: int = 0  # of the coordinator
-    # Whether the caller goes by `source_offsets`. Early clients don't; a gateway makes their backfills itself.
+    # Whether the caller goes by `source_offsets`. Early clients don't; a gateway makes their backfills
+    # itself.
     knows_source_offsets: bool = False
 
 
@@ -174,8 +192,8 @@ class BeginsResult(Message, frozen=True):
     """The answer to MetricBegins: by partition the first offset whose events count."""
 
     offsets: dict[int, int]
-    # For a metric that counts the events of another one as well. By partition, the offset from which on each of them counts by itself,
-    # for as long as the source has this revision.
+    # For a metric that counts the events of another one as well. By partition, the offset from which on each
+    # of them counts by itself, for as long as the source has this revision.
     source_offsets: dict[int, int] = {}
     source_metric: str = ""  # that other one
     source_revision: int = 0

@@ -84,7 +84,10 @@ class CloseRequest(Message, frozen=True, tag="close"):
 
 
 class MigrateRequest(Message, frozen=True, tag="migrate"):
-    """Move a plan's subscribers to a version. The fields are those of MigrationStep. The result is a MigrationResult."""
+    """Move a plan's subscribers to a version.
+
+    The fields are those of MigrationStep. The result is a MigrationResult.
+    """
 
     plan: str
     version: int
@@ -108,9 +111,10 @@ OperationRequest = (
 
 
 class OperationSubmit(Message, frozen=True, tag="operation_submit"):
-    """Submit an operation, unless it exists, and wait some time for its end. The answer is an OperationStatus.
+    """Submit an operation, unless it exists, and wait some time for its end.
 
-    A caller polls by repeating the call under the name that the answer has: an equal operation may have been running already.
+    The answer is an OperationStatus. A caller polls by repeating the call under the name that the answer has:
+    an equal operation may have been running already.
     """
 
     name: str
@@ -127,7 +131,10 @@ class OperationStatus(Message, frozen=True):
 
 
 class CorrectionResult(Message, frozen=True):
-    """What a correction or its revert has changed. Only the gateway that ran the operation knows the changes of single totals."""
+    """What a correction or its revert has changed.
+
+    Only the gateway that ran the operation knows the changes of single totals.
+    """
 
     terms: CorrectionTerms | None  # None: the caller reads them
     effects: list[CorrectionEffect]
@@ -142,9 +149,10 @@ class BackfillResult(Message, frozen=True):
 
 
 class OperationsCheck(Message, frozen=True, tag="operations_check"):
-    """Ask whether a read of some metrics may see a state between two steps of an operation. The answer is an OperationsRevision.
+    """Ask whether a read of some metrics may see a state between two steps of an operation.
 
-    A reader asks before it reads, and again afterwards with `since`. The error CHANGED then says that it has to read again.
+    The answer is an OperationsRevision. A reader asks before it reads, and again afterwards with `since`. The
+    error CHANGED then says that it has to read again.
     """
 
     metric_codes: list[str]

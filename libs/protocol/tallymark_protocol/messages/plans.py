@@ -12,7 +12,8 @@ from tallymark_protocol.messages.single_changes import CallOrder
 from tallymark_protocol.messages.what_if import WhatIfStep
 from tallymark_protocol.model import Allowance, Plan, PlanKind, Term
 
-# When a change takes effect; a number is an instant. None: a downgrade waits for the term's end, and other changes don't.
+# When a change takes effect; a number is an instant. None: a downgrade waits for the term's end, and other
+# changes don't.
 When = Literal["now", "month_end", "term_end"] | int | None
 # What an account gets for the month in which it changes its plan.
 FirstMonth = Literal["whole", "prorated", "new"]
@@ -70,7 +71,10 @@ class SubscriberCounts(Message, frozen=True):
 
 
 class Subscribe(Message, frozen=True, tag="subscribe"):
-    """Put an account on a plan. The answer is a SubscriptionsResult, as for the calls up to SubscriberList."""
+    """Put an account on a plan.
+
+    The answer is a SubscriptionsResult, as for the calls up to SubscriberList.
+    """
 
     account_id: int
     plan: str
@@ -92,7 +96,10 @@ class Subscribe(Message, frozen=True, tag="subscribe"):
 
 
 class SubscribeWithTerms(Subscribe, frozen=True, tag="subscribe_with_terms"):
-    """A Subscribe with an anchor or a term. A release without these refuses the tag, but would ignore the fields."""
+    """A Subscribe with an anchor or a term.
+
+    A release without these refuses the tag, but would ignore the fields.
+    """
 
 
 class SubscriptionUpdate(Message, frozen=True, tag="change_subscription"):
@@ -203,7 +210,10 @@ class SubscriptionsResult(Message, frozen=True):
 
 
 class MigrationStep(Message, frozen=True, tag="migration_step"):
-    """Migrate some of a partition's subscribers to a version of their plan. The answer is a MigrationResult."""
+    """Migrate some of a partition's subscribers to a version of their plan.
+
+    The answer is a MigrationResult.
+    """
 
     partition: int
     plan: str

@@ -33,14 +33,20 @@ class HorizonsGet(Message, frozen=True, tag="horizons_get"):
 
 
 class HorizonsSet(Message, frozen=True, tag="horizons_set"):
-    """Announce horizons, or delete the months before announced ones, if the leader agrees. The answer is a PartitionRetention."""
+    """Announce horizons, or delete the months before announced ones, if the leader agrees.
+
+    The answer is a PartitionRetention.
+    """
 
     horizons: Horizons
     deletes: bool
 
 
 class LoadsCheck(Message, frozen=True, tag="loads_check"):
-    """Refuse versions of a load that have events which retention has sealed. The answer is a PartitionRetention."""
+    """Refuse versions of a load that have events which retention has sealed.
+
+    The answer is a PartitionRetention.
+    """
 
     name: str
     versions: list[str]

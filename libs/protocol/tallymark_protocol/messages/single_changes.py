@@ -9,7 +9,10 @@ from tallymark_protocol.messages.events import EventRecord
 
 
 class CallOrder(Message, frozen=True):
-    """The position of a call among its client's calls. A leader uses it to recognise a retry that a later call has overtaken."""
+    """The position of a call among its client's calls.
+
+    A leader uses it to recognise a retry that a later call has overtaken.
+    """
 
     client: int = 0  # random
     sequence: int = 0
@@ -31,7 +34,10 @@ class EventFind(Message, frozen=True, tag="event_find"):
 
 
 class EventVoid(Message, frozen=True, tag="event_void"):
-    """Void an event, once; with an amendment, store another event in its place. The answer is a VoidResult."""
+    """Void an event, once; with an amendment, store another event in its place.
+
+    The answer is a VoidResult.
+    """
 
     event: EventName
     amendment: Amendment | None = None
@@ -72,7 +78,8 @@ class VoidResult(Message, frozen=True):
     reason: str = ""
     is_new: bool = False
     kept_by: list[str] = []  # second metrics that could not be counted again
-    # Corrections that have to count metrics again. Only an operation applies them: other callers' calls change nothing then.
+    # Corrections that have to count metrics again. Only an operation applies them: other callers' calls
+    # change nothing then.
     recounts: list[CorrectionTerms] = []
     needs_operation: bool = False  # what those callers are told in place of `recounts`
     until: int = 0  # for the `EventVoid` of that operation

@@ -9,8 +9,8 @@ from tallymark_protocol.arithmetic.quotients import held_of
 from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 
-# An answer has up to 100,000 rows: the garbage collector would look through them again and again while they are read, and
-# structs that no cycle can go through need none (`gc=False`).
+# An answer has up to 100,000 rows: the garbage collector would look through them again and again while they
+# are read, and structs that no cycle can go through need none (`gc=False`).
 
 
 class Stats(Message, frozen=True, gc=False):
@@ -28,7 +28,8 @@ class Stats(Message, frozen=True, gc=False):
     last_offset: int = -1
     unique: int | None = None
     alert_flags: int = 0  # bit i: threshold i was crossed in this period (period totals only)
-    # Of a metric over time, as `quotients.Held.text`. Then `count` and `sum` are those of the changes that are timed in the bucket.
+    # Of a metric over time, as `quotients.Held.text`. Then `count` and `sum` are those of the changes that
+    # are timed in the bucket.
     held: str = ""
 
     @property
@@ -51,11 +52,13 @@ class Row(Message, frozen=True, gc=False):
     group: list[GroupValue] = []
     account_id: int = -1  # set in Top rows
     account: str = ""  # the account's name, if it has one
-    # Set where the row is about all accounts: the sum of their totals, as 16 bytes, and their number, -1 if nobody counted
-    # them. Then `stats` is of all their events, without a last one. A quotient follows from `stats`, and has the total 0.
+    # Set where the row is about all accounts: the sum of their totals, as 16 bytes, and their number, -1 if
+    # nobody counted them. Then `stats` is of all their events, without a last one. A quotient follows from
+    # `stats`, and has the total 0.
     total: bytes = b""
     accounts: int = -1
-    # Set where a metric's parts are asked for one by one: the load's name, "" for its own events and for voided ones.
+    # Set where a metric's parts are asked for one by one: the load's name, "" for its own events and for
+    # voided ones.
     load: str = ""
     subtracts: bool = False  # whether the row is of voided events, whose total is subtracted
     metric_uid: int = 0  # under which the archive has the events; 0: not told
@@ -63,7 +66,10 @@ class Row(Message, frozen=True, gc=False):
 
 
 class GroupValue(Message, frozen=True, gc=False, order=True):
-    """One dimension value of a group. Kind 0: a value; 1: the property was missing; 2: all undeclared values."""
+    """One dimension value of a group.
+
+    Kind 0: a value; 1: the property was missing; 2: all undeclared values.
+    """
 
     kind: int
     value: str = ""
@@ -79,9 +85,9 @@ class Filter(Message, frozen=True):
 class StoreTotals(Message, frozen=True, tag="store_totals"):
     """Statistics of one account's events of one metric, exactly the events timed in each bucket.
 
-    Buckets are sorted and disjoint. `account_id = None` with `top > 0` ranks accounts by their aggregate in the
-    single bucket (no group_by), the highest first, ties by account id. With `top = 0` it adds up the accounts' totals by
-    bucket and group.
+    Buckets are sorted and disjoint. `account_id = None` with `top > 0` ranks accounts by their aggregate in
+    the single bucket (no group_by), the highest first, ties by account id. With `top = 0` it adds up the
+    accounts' totals by bucket and group.
     """
 
     partition: int
@@ -92,22 +98,29 @@ class StoreTotals(Message, frozen=True, tag="store_totals"):
     group_by: list[str] = []
     top: int = 0
     consistency: Consistency = Consistency.LEADER
-    # With `top`: instead of a ranking, so many accounts by their numbers, from the first one above `after` on (-1: from the
-    # lowest one on), with all their groups. Older stores don't know it, so `TotalsResult.is_listed` says that it was heeded.
+    # With `top`: instead of a ranking, so many accounts by their numbers, from the first one above `after` on
+    # (-1: from the lowest one on), with all their groups. Older stores don't know it, so
+    # `TotalsResult.is_listed` says that it was heeded.
     after: int | None = None
-    by_part: bool = False  # rows of their own for the metric's own events, each load and the voided events; needs an account
-    # The billing period that the buckets cover. If the account has another one, the answer has only `own_period`.
+    # rows of their own for the metric's own events, each load and the voided events; needs an account
+    by_part: bool = False
+    # The billing period that the buckets cover. If the account has another one, the answer has only
+    # `own_period`.
     named: PeriodSpec | None = None
     # Accounts that a sum leaves out; only for sums of one total, or of totals that don't add up.
     without: list[int] = []
     with_name: bool = False  # whether the answer has the account's name
-    # For one account's amounts over time: the only ranges of time in which they count, as start, end, start, end. None: all.
+    # For one account's amounts over time: the only ranges of time in which they count, as start, end, start,
+    # end. None: all.
     spans: list[int] | None = None
     unsealed: bool = False  # for one account's whole totals: with the corrections of sealed periods
 
 
 class TotalsResult(Message, frozen=True):
-    """Rows with at least one event or operation, or with an amount that has held. Ungrouped totals have a row for every bucket."""
+    """Rows with at least one event or operation, or with an amount that has held.
+
+    Ungrouped totals have a row for every bucket.
+    """
 
     rows: list[Row]
     as_of: int  # the applied offset at which the answer was computed
@@ -115,21 +128,24 @@ class TotalsResult(Message, frozen=True):
     metric_uid: int = 0
     lag: int = 0
     silence_ms: int = 0
-    # The offset from which on an event counts as timed at its append time at the latest, and the append time that
-    # bounds the times of earlier events.
+    # The offset from which on an event counts as timed at its append time at the latest, and the append time
+    # that bounds the times of earlier events.
     ordered: tuple[int, int] | None = None  # None: there is no such offset
     is_listed: bool = False  # whether the rows are those that `StoreTotals.after` asks for
     loads: list[str] = []  # the names of the loads that count in the answer
     # With `by_part`: the append time of the last record that the answer has; 0 from an older store.
     log_ns: int = 0
-    # For all accounts: stands for the loads that count, and differs where others do. 0: the partition has no event, or doesn't say it.
+    # For all accounts: stands for the loads that count, and differs where others do. 0: the partition has no
+    # event, or doesn't say it.
     counting: int = 0
     # Start, end, and time zone ("": the metric's); see `StoreTotals.named`.
     own_period: tuple[int, int, str] | None = None
     account: str = ""  # see `StoreTotals.with_name`
-    # With `by_part`, for an account with a billing day: the value of `log_ns` after which the buckets are sealed.
+    # With `by_part`, for an account with a billing day: the value of `log_ns` after which the buckets are
+    # sealed.
     sealed_ns: int = 0
-    # For the audit log's metric: the account's entries of grants lie at this offset or later. None: it has no grant.
+    # For the audit log's metric: the account's entries of grants lie at this offset or later. None: it has no
+    # grant.
     grants_from: int | None = 0
 
 
@@ -169,7 +185,8 @@ class QueryTotals(Message, frozen=True, tag="query_totals"):
     consistency: Consistency = Consistency.LEADER
     by_part: bool = False  # as in StoreTotals
     zone: str = ""  # whose clocks cut a series; "": the metric's
-    # Whether the events count that were sent to the account, whatever is joined. None: the caller's release knows no joins.
+    # Whether the events count that were sent to the account, whatever is joined. None: the caller's release
+    # knows no joins.
     alone: bool | None = None
 
 
@@ -250,8 +267,8 @@ class QueryResult(Message, frozen=True):
     zone: str = ""  # that of the question, if it has cut the series
     counting: int = 0  # as in TotalsResult, for QueryAccounts
     joins: int = 0  # for QueryAccounts: differs after each join and separation; 0: no account was ever joined
-    # Set with `by_part` where joins change the answer: by account the ranges in which its events count, and the total of all rows.
-    # Rows of other accounts than that of the question have their `account_id`.
+    # Set with `by_part` where joins change the answer: by account the ranges in which its events count, and
+    # the total of all rows. Rows of other accounts than that of the question have their `account_id`.
     shares: dict[int, list[tuple[int, int]]] | None = None
     total: Stats | None = None
     sealed_ns: int = 0  # as in TotalsResult

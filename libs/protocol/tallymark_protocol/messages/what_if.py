@@ -1,4 +1,7 @@
-"""Messages that replay the last months of a plan's accounts under another plan (ADR 56). Wide amounts have 16 bytes."""
+"""Messages that replay the last months of a plan's accounts under another plan (ADR 56).
+
+Wide amounts have 16 bytes.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,9 @@ from typing import Literal
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.model import Plan
 
-# What a replay couldn't know of an account: "refused": usage that was refused; "cap": what a cap would have done;
-# "months": months that are deleted, or older than the ledger's usage rows; "events": anything, without the raw events;
-# "window": the rest of a new window that is longer than the replayed months.
+# What a replay couldn't know of an account: "refused": usage that was refused; "cap": what a cap would have
+# done; "months": months that are deleted, or older than the ledger's usage rows; "events": anything, without
+# the raw events; "window": the rest of a new window that is longer than the replayed months.
 GapKind = Literal["refused", "cap", "months", "events", "window"]
 WhatIfEffect = Literal["worse", "same", "better"]
 

@@ -1,9 +1,10 @@
 """Computes an account's billing months: from one billing day to the next, in the account's time zone. Pure.
 
-An account has a sequence of **billings**, each a billing day, a time of day and a time zone. The first billing cuts short the running period of the
-**base**, which is the metric's or the feature's calendar. Each later billing starts either where a month of the previous billing
-ends, or within that month, which it cuts short: a **restart**. An account's billing months therefore have no gaps or overlaps, and
-no change affects a month that has ended.
+An account has a sequence of **billings**, each a billing day, a time of day and a time zone. The first
+billing cuts short the running period of the **base**, which is the metric's or the feature's calendar. Each
+later billing starts either where a month of the previous billing ends, or within that month, which it cuts
+short: a **restart**. An account's billing months therefore have no gaps or overlaps, and no change affects a
+month that has ended.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ class Billing(NamedTuple):
     from_ns: int
     day: int  # 1 to 31; in a shorter month the last day
     zone: ZoneTable
-    # When it was set, if the account had usage in its months by then; else 0. Months that begin earlier have no cells, and periods of the base
-    # that were sealed by then stay so.
+    # When it was set, if the account had usage in its months by then; else 0. Months that begin earlier have
+    # no cells, and periods of the base that were sealed by then stay so.
     set_ns: int = 0
     clock_ns: int = 0  # the time of day at which its months begin, on the zone's clocks
 
@@ -56,7 +57,10 @@ class Billing(NamedTuple):
 
 
 class AccountMonths:
-    """The months of an account, given its billings in the order of time. Without billings they are the periods of the base."""
+    """The months of an account, given its billings in the order of time.
+
+    Without billings they are the periods of the base.
+    """
 
     def __init__(self, billings: Sequence[Billing] = ()) -> None:
         self.billings = billings
@@ -94,7 +98,8 @@ class AccountMonths:
         month = billing.anchor.period_at(time_ns)
         if not number or month.start_ns - billing.from_ns >= MARGIN_NS:
             return month
-        # The hours until the same day begins in another zone, or until a time of day, are no month of their own.
+        # The hours until the same day begins in another zone, or until a time of day, are no month of their
+        # own.
         is_same_day = self.billings[number - 1].day == billing.day
         joined_ns = MARGIN_NS if is_same_day else DAY_NS if billing.clock_ns else 0
         first = billing.anchor.period_at(billing.from_ns)
@@ -207,7 +212,8 @@ class AccountMonths:
         for month in months:
             if month.end_ns > bounds.end_ns + MARGIN_NS:
                 break
-            # A first month in a zone that is behind may end on an earlier date than the month before it, which may be invoiced.
+            # A first month in a zone that is behind may end on an earlier date than the month before it,
+            # which may be invoiced.
             last_date = max(last_date, self.last_date(month, zone))
             if first_date <= last_date < end_date:
                 found.append(month)
@@ -216,8 +222,8 @@ class AccountMonths:
     def last_date(self, month: Period, zone: ZoneTable) -> int:
         """Return the date that names a month, as `date_of` does: that of its last instant, on its own clocks.
 
-        A month that a time of day lets end during the 1st counts for the day before, unless it began that day.
-        `zone` is that of the months before the first billing.
+        A month that a time of day lets end during the 1st counts for the day before, unless it began that
+        day. `zone` is that of the months before the first billing.
         """
         billing, following = self.billing_at(month.start_ns), self.billing_at(month.end_ns)
         if billing is None or following is None:

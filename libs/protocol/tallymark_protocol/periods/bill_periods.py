@@ -1,7 +1,8 @@
 """Computes the periods of an account's bills, and the time range of each bill line. Pure.
 
-From an account's first billing day on, its bills and all their lines cover its billing months. Before that day, or without a billing
-day, a bill covers a calendar month, and each line covers those periods of its metric that end in that month: zero, one or two.
+From an account's first billing day on, its bills and all their lines cover its billing months. Before that
+day, or without a billing day, a bill covers a calendar month, and each line covers those periods of its
+metric that end in that month: zero, one or two.
 """
 
 from __future__ import annotations

@@ -1,21 +1,22 @@
 """Computes the boundaries of billing periods, days and hours.
 
-All functions use integer arithmetic on nanoseconds since the Unix epoch (UTC) and a `ZoneTable`; none uses a clock or a
-time zone database. Intervals are half-open: `[start_ns, end_ns)`. `native/billings.c` computes account months by the same rules.
+All functions use integer arithmetic on nanoseconds since the Unix epoch (UTC) and a `ZoneTable`; none uses a
+clock or a time zone database. Intervals are half-open: `[start_ns, end_ns)`. `native/billings.c` computes
+account months by the same rules.
 
-**Days.** Local day D starts at the first instant at which the local time is D 00:00 or later. This one rule covers the
-edge cases. If local midnight is skipped, the day starts at the first instant after it; if midnight occurs twice, the day
-starts at the first occurrence. A day that a zone skipped (Apia, 2011-12-30) would be empty and doesn't exist. If clocks
-are set back across midnight, the repeated hour belongs to the new day. Months, years and day periods start with their
-first day, so all of them consist of whole days.
+**Days.** Local day D starts at the first instant at which the local time is D 00:00 or later. This one rule
+covers the edge cases. If local midnight is skipped, the day starts at the first instant after it; if midnight
+occurs twice, the day starts at the first occurrence. A day that a zone skipped (Apia, 2011-12-30) would be
+empty and doesn't exist. If clocks are set back across midnight, the repeated hour belongs to the new day.
+Months, years and day periods start with their first day, so all of them consist of whole days.
 
-**Hours** are local hours, so in Kolkata they start at half past the UTC hour. A change of UTC offset starts a new hour:
-each hour is a maximal run of instants with the same offset and the same local hour. An hour repeated in autumn is two
-buckets. Next to an offset change that isn't a whole number of hours, a bucket is shorter than an hour; no bucket is
-longer. Days consist of whole hours.
+**Hours** are local hours, so in Kolkata they start at half past the UTC hour. A change of UTC offset starts a
+new hour: each hour is a maximal run of instants with the same offset and the same local hour. An hour
+repeated in autumn is two buckets. Next to an offset change that isn't a whole number of hours, a bucket is
+shorter than an hour; no bucket is longer. Days consist of whole hours.
 
-Time ends at `TIME_END_NS` (exclusive), the limit of 64-bit nanoseconds, and so does the last period of every type. The
-period that contains instant 0 keeps its true start, which may be negative.
+Time ends at `TIME_END_NS` (exclusive), the limit of 64-bit nanoseconds, and so does the last period of every
+type. The period that contains instant 0 keeps its true start, which may be negative.
 """
 
 from __future__ import annotations
@@ -85,14 +86,15 @@ BILLING_CYCLE_DAY_MAX = 28  # the last day that every month has
 _EPOCH_ORDINAL = dt.date(1970, 1, 1).toordinal()
 
 
-# --- the local calendar --------------------------------------------------------------------------------------
+# --- the local calendar
+# --------------------------------------------------------------------------------------
 
 
 def shown_from_s(reading: int, zone: ZoneTable) -> int:
     """Return the first UTC second at which the local clock reads the given time or later.
 
-    `reading` counts the seconds from 1970-01-01 00:00 on the clock. A time that the clock skips gives the first
-    instant after it; a time that the clock reads twice gives the first of the two.
+    `reading` counts the seconds from 1970-01-01 00:00 on the clock. A time that the clock skips gives the
+    first instant after it; a time that the clock reads twice gives the first of the two.
     """
     instants = zone.instants
     # No offset reaches OFFSET_S_MAX, so the clock can't read this time at an earlier instant.
@@ -244,8 +246,8 @@ def hour_of(time_ns: int, zone: ZoneTable) -> Period:
 def window_of(anchor_ns: int, every: Every, time_ns: int, zone: ZoneTable) -> Period:
     """Return the window that contains an instant, of windows that follow each other from an anchor on.
 
-    A window begins at the anchor's time on the local clock, on each day, on the anchor's day of each month, or of each year;
-    in a month without that day, on its last day.
+    A window begins at the anchor's time on the local clock, on each day, on the anchor's day of each month,
+    or of each year; in a month without that day, on its last day.
     """
     assert anchor_ns <= time_ns < TIME_END_NS, "windows begin with their anchor"
     anchor_s, rest_ns = divmod(anchor_ns, SECOND_NS)
@@ -276,7 +278,8 @@ def window_of(anchor_ns: int, every: Every, time_ns: int, zone: ZoneTable) -> Pe
     return Period(start(number), min(start(number + 1), TIME_END_NS))
 
 
-# --- tables of starts ----------------------------------------------------------------------------------------
+# --- tables of starts
+# ----------------------------------------------------------------------------------------
 
 
 def period_starts(
@@ -284,8 +287,8 @@ def period_starts(
 ) -> list[int]:
     """Return the starts (ns) of all billing periods, beginning with the period that contains instant 0.
 
-    The starts rise without repeats, the first is `<= 0`, the others are below `until_ns`. So `bisect_right(starts,
-    time_ns) - 1` finds the period of every instant in `[0, until_ns)`.
+    The starts rise without repeats, the first is `<= 0`, the others are below `until_ns`. So
+    `bisect_right(starts, time_ns) - 1` finds the period of every instant in `[0, until_ns)`.
     """
     first = _any_period(0, period_type, billing_cycle_day, zone)
     starts = [first.start_ns]
@@ -332,8 +335,8 @@ def _day_starts_between(since_ns: int, until_ns: int, zone: ZoneTable) -> list[i
             run_start = zone.instants[index - 1]
             reached = (run_start + offset) // DAY_S
             if reached >= day:
-                # The clock jumped over midnight, or to midnight. The last such day starts with the run; any days
-                # before it are skipped days.
+                # The clock jumped over midnight, or to midnight. The last such day starts with the run; any
+                # days before it are skipped days.
                 starts.append(run_start * SECOND_NS)
                 day = reached + 1
         next_ns = (day * DAY_S - offset) * SECOND_NS
@@ -372,8 +375,8 @@ def _month_starts_between(since_ns: int, until_ns: int, zone: ZoneTable) -> list
     return starts
 
 
-# The longest that a bucket of a unit can be. It gives the least number of buckets before any is made. A day is much
-# longer than 24 hours if the zone crossed the date line.
+# The longest that a bucket of a unit can be. It gives the least number of buckets before any is made. A day
+# is much longer than 24 hours if the zone crossed the date line.
 _LONGEST_NS = {"minute": MINUTE_NS, "hour": HOUR_NS, "day": 4 * DAY_NS, "month": 34 * DAY_NS}
 
 
@@ -418,7 +421,8 @@ def bucket_bounds(
     return list(itertools.pairwise(starts))
 
 
-# --- periods by name -----------------------------------------------------------------------------------------
+# --- periods by name
+# -----------------------------------------------------------------------------------------
 
 # The fields of each kind of spec. `_local_range` checks the bounds of a local range itself.
 _FIELDS = {
@@ -439,8 +443,8 @@ def resolve(
     """Return the interval that a spec means for a metric at a time. Its end may lie in the future.
 
     Raises:
-        InvalidRequestError: a range has no bounds or ends before it starts; the spec lacks a field of its kind or has
-            one of another kind; or the spec asks for the period before a lifetime.
+        InvalidRequestError: a range has no bounds or ends before it starts; the spec lacks a field of its
+            kind or has one of another kind; or the spec asks for the period before a lifetime.
     """
     if isinstance(spec, Period):
         return checked_range(spec.start_ns, spec.end_ns)

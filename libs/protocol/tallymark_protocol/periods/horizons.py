@@ -1,4 +1,7 @@
-"""`Horizons`: the oldest months that retention keeps, and the errors for what lies before them (ADR 52). Pure."""
+"""`Horizons`: the oldest months that retention keeps, and the errors for what lies before them (ADR 52).
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ from tallymark_protocol.periods.bill_periods import month_bounds, month_name
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import rfc3339
 
-# A change needs its whole billing month. That lasts up to 35 days, and must begin `MARGIN_NS` after the horizon.
+# A change needs its whole billing month. That lasts up to 35 days, and must begin `MARGIN_NS` after the
+# horizon.
 SEALED_NS: Final = 40 * DAY_NS
 
 
@@ -83,19 +87,25 @@ class Horizons(msgspec.Struct, frozen=True, array_like=True):
         """Return the error for a read of deleted days. Reads from `kept_ns` on are answered."""
         deleted = f", from {month_name(self.month)} on" if self.month else ""
         return _error(
-            f"the daily totals before {month_name(self.daily_month)} are deleted (retain_daily_months). Earlier "
-            f"months have their bills, and the total of each billing period without filters or groups{deleted}",
+            f"the daily totals before {month_name(self.daily_month)} are deleted (retain_daily_months). "
+            "Earlier "
+            "months have their bills, and the total of each billing period without filters or "
+            f"groups{deleted}",
             "retain_daily_months",
             self.daily_start_ns,
             kept_ns=kept_ns,
         )
 
     def check_change(self, time_ns: int, subject: str) -> None:
-        """Refuse a change that is timed before `sealed_ns`. `subject` names it. Raises InvalidRequestError."""
+        """Refuse a change that is timed before `sealed_ns`.
+
+        `subject` names it. Raises InvalidRequestError.
+        """
         if self.daily_month and time_ns < self.sealed_ns:
             setting = "retain_months" if self.daily_month == self.month else "retain_daily_months"
             raise _error(
-                f"{subject} reaches back before {rfc3339(self.sealed_ns)}, where nothing can change: retention keeps "
+                f"{subject} reaches back before {rfc3339(self.sealed_ns)}, where nothing can change: "
+                "retention keeps "
                 f"whole months from {month_name(self.daily_month)} on ({setting}), and a change needs the "
                 f"{SEALED_NS // DAY_NS} days before it",
                 setting,

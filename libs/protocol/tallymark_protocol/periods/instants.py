@@ -1,7 +1,7 @@
 """Parses instants (datetimes, nanoseconds, RFC 3339 text), and defines `Period`, the interval between two instants.
 
-Every input is converted exactly to integer nanoseconds since the Unix epoch (UTC), or raises an error that says what to pass
-instead. `boundaries` computes days and months in time zones.
+Every input is converted exactly to integer nanoseconds since the Unix epoch (UTC), or raises an error that
+says what to pass instead. `boundaries` computes days and months in time zones.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ Instant = dt.datetime | int | str
 SECOND_NS = 10**9
 DAY_S = 86_400
 
-# Ranges of whole numbers that are a time from 2015 to 2040 in a coarser unit, by that unit. As nanoseconds all of
-# them lie in January 1970, for which nobody asks.
+# Ranges of whole numbers that are a time from 2015 to 2040 in a coarser unit, by that unit. As nanoseconds
+# all of them lie in January 1970, for which nobody asks.
 COARSE_TIMES: Final = {
     unit: range(1_420_070_400 * per_second, 2_208_988_800 * per_second)
     for unit, per_second in (("seconds", 1), ("milliseconds", 1_000), ("microseconds", 1_000_000))
@@ -73,11 +73,13 @@ _construct: Final[Any] = msgspec.StructMeta.__call__
 class Period(msgspec.Struct, frozen=True, tag="period", metaclass=_PeriodMeta):
     """A half-open time interval `[start, end)`, created as `Period(start, end)` or `Period(start=…, end=…)`.
 
-    Each bound is a timezone-aware datetime, integer nanoseconds since the Unix epoch, or RFC 3339 text with an offset.
-    Read the bounds as nanoseconds from `start_ns` and `end_ns`, or as datetimes from `start` and `end`.
+    Each bound is a timezone-aware datetime, integer nanoseconds since the Unix epoch, or RFC 3339 text with
+    an offset. Read the bounds as nanoseconds from `start_ns` and `end_ns`, or as datetimes from `start` and
+    `end`.
 
     Raises:
-        InvalidRequestError: a datetime has no time zone, a bound isn't a valid instant, or the end is before the start.
+        InvalidRequestError: a datetime has no time zone, a bound isn't a valid instant, or the end is before
+            the start.
     """
 
     start_ns: int  # the inclusive start, in nanoseconds since the Unix epoch
@@ -130,7 +132,8 @@ def checked_range(start_ns: int, end_ns: int) -> Period:
         raise InvalidRequestError(f"the range's end {end_ns} ns is out of bounds")
     if end_ns < start_ns:
         raise InvalidRequestError(
-            f"the range's end {from_ns(end_ns).isoformat()} lies before its start {from_ns(start_ns).isoformat()}"
+            f"the range's end {from_ns(end_ns).isoformat()} lies before its start "
+            f"{from_ns(start_ns).isoformat()}"
         )
     return Period(start_ns, end_ns)
 
@@ -195,7 +198,8 @@ def instant_of_argument(value: Instant) -> int:
     """Turn an instant from a program into nanoseconds, as `to_ns` does, and refuse numbers of another unit.
 
     Raises:
-        InvalidRequestError: the value is no instant, or a number that seems to be in seconds, milli- or microseconds.
+        InvalidRequestError: the value is no instant, or a number that seems to be in seconds, milli- or
+            microseconds.
     """
     time_ns = to_ns(value)
     if unit := coarse_unit(value):

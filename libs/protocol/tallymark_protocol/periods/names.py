@@ -1,20 +1,23 @@
 """Named periods, such as "this month", which the server resolves to an interval for a given metric and time.
 
-A query carries its period as a `PeriodSpec`. `boundaries.resolve` converts the spec to an interval, using the metric's table
-of time zone transitions. One struct represents all kinds:
+A query carries its period as a `PeriodSpec`. `boundaries.resolve` converts the spec to an interval, using the
+metric's table of time zone transitions. One struct represents all kinds:
 
     kind                                        additional fields
     range                                       start_ns, end_ns: instants
     current_month, last_month                   none
     current_period, current_billing_period,
     last_billing_period                         none: the metric's own billing period
-    local_range                                 start_clock_ns, end_clock_ns: local times in the metric's zone; or
-                                                start_ns, end_ns for a bound that was given as an instant
-    current_cycle, last_cycle                   cycle_day: months starting on that day, regardless of the billing period
+    local_range                                 start_clock_ns, end_clock_ns: local times in the metric's
+                                                zone; or start_ns, end_ns for a bound that was given as an
+                                                instant
+    current_cycle, last_cycle                   cycle_day: months starting on that day, regardless of the
+                                                billing period
     current_window                              window_ns: windows of that length, counted from 1970
 
-A server rejects a kind that it doesn't know. That is why months with a caller-supplied cycle day are a separate kind: an
-older server would ignore a new field on `current_billing_period` and return the wrong period.
+A server rejects a kind that it doesn't know. That is why months with a caller-supplied cycle day are a
+separate kind: an older server would ignore a new field on `current_billing_period` and return the wrong
+period.
 """
 
 from __future__ import annotations
@@ -72,7 +75,10 @@ PERIOD_NAMES: Final = tuple(_NAMED)
 
 
 class PeriodSpec(msgspec.Struct, frozen=True, tag="named", omit_defaults=True):
-    """A named period, such as the current month. The server resolves its bounds, which depend on the metric and the time."""
+    """A named period, such as the current month.
+
+    The server resolves its bounds, which depend on the metric and the time.
+    """
 
     kind: PeriodKind
     start_ns: int | None = None
@@ -97,10 +103,11 @@ def last_month() -> PeriodSpec:
 def current_period(length: dt.timedelta | None = None) -> PeriodSpec:
     """Return the metric's current billing period or, if `length` is given, the current fixed window of that length.
 
-    Windows are consecutive and start at 1970-01-01 00:00 UTC, regardless of the metric and its time zone. Each window is exactly
-    `length` long, even across daylight saving changes. `current_period(timedelta(days=30))` is therefore the billing period of a
-    metric with the default `PeriodType.FIXED_30_DAYS`, whose total resets to 0 every 30 days. For a rolling window of the last
-    30 days, query the period `(now - timedelta(days=30), now)` instead.
+    Windows are consecutive and start at 1970-01-01 00:00 UTC, regardless of the metric and its time zone.
+    Each window is exactly `length` long, even across daylight saving changes.
+    `current_period(timedelta(days=30))` is therefore the billing period of a metric with the default
+    `PeriodType.FIXED_30_DAYS`, whose total resets to 0 every 30 days. For a rolling window of the last 30
+    days, query the period `(now - timedelta(days=30), now)` instead.
 
     Raises:
         InvalidRequestError: `length` isn't a positive timedelta.
@@ -120,9 +127,9 @@ def current_period(length: dt.timedelta | None = None) -> PeriodSpec:
 def current_billing_period(cycle_day: int | None = None) -> PeriodSpec:
     """Return the metric's current billing period or, if `cycle_day` is given, the current month that starts on that day.
 
-    `current_billing_period(15)` runs from the 15th to the next 15th, at midnight in the metric's time zone, regardless of the
-    metric's own billing period. Use it when customers have different billing days. In a month with fewer than `cycle_day` days,
-    the period starts on the month's last day.
+    `current_billing_period(15)` runs from the 15th to the next 15th, at midnight in the metric's time zone,
+    regardless of the metric's own billing period. Use it when customers have different billing days. In a
+    month with fewer than `cycle_day` days, the period starts on the month's last day.
 
     Raises:
         InvalidRequestError: `cycle_day` isn't between 1 and 31.
@@ -146,12 +153,13 @@ def last_billing_period(cycle_day: int | None = None) -> PeriodSpec:
 def local_period(start: dt.date | str, end: dt.date | str) -> PeriodSpec:
     """Return the period between two local dates or times in the metric's time zone. The end is exclusive.
 
-    `local_period("2026-12-01", "2027-01-01")` is December in any metric's time zone. The server resolves the bounds with the time
-    zone data that it uses for the metric's totals, so the client's time zone data doesn't matter.
+    `local_period("2026-12-01", "2027-01-01")` is December in any metric's time zone. The server resolves the
+    bounds with the time zone data that it uses for the metric's totals, so the client's time zone data
+    doesn't matter.
 
     Args:
-        start: a date, a naive datetime, or either as ISO 8601 text. A local time that a clock change skips means the first
-            instant after it; a local time that occurs twice means the first occurrence.
+        start: a date, a naive datetime, or either as ISO 8601 text. A local time that a clock change skips
+            means the first instant after it; a local time that occurs twice means the first occurrence.
         end: the same forms as `start`.
 
     Raises:
@@ -190,7 +198,10 @@ def check_billing_day(day: int) -> int:
 
 
 def clock_ns_of(value: dt.date | str) -> int:
-    """Return a reading of a clock as nanoseconds since 1970-01-01 00:00 on that clock. Raises InvalidRequestError."""
+    """Return a reading of a clock as nanoseconds since 1970-01-01 00:00 on that clock.
+
+    Raises InvalidRequestError.
+    """
     shown = value
     if isinstance(value, str):
         try:

@@ -1,9 +1,10 @@
 """Computes time-weighted totals from the changes to a level. Pure.
 
-A change of `value` at `time` adds `value * (end - time)` to a range that ends at `end`. Three sums therefore describe all changes in
-an interval: their count, the sum of their values, and their **moment**, the sum of `value * time`. A `Timeline` splits time into
-**pieces** with no boundary inside: no range, span or time unit starts there, and no period end resets the level. The caller passes
-the three sums of each piece to `Timeline.totals` to get the totals.
+A change of `value` at `time` adds `value * (end - time)` to a range that ends at `end`. Three sums therefore
+describe all changes in an interval: their count, the sum of their values, and their **moment**, the sum of
+`value * time`. A `Timeline` splits time into **pieces** with no boundary inside: no range, span or time unit
+starts there, and no period end resets the level. The caller passes the three sums of each piece to
+`Timeline.totals` to get the totals.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class _Piece(NamedTuple):
 
 
 def unit_runs(unit: TimeUnit | None, zone: ZoneTable, start_ns: int, end_ns: int) -> list[tuple[int, int]]:
-    """Return from which instants on a unit of time has which length in nanoseconds, within a range. The first instant is `start_ns`."""
+    """Return from which instants on a unit of time has which length in nanoseconds, within a range.
+
+    The first instant is `start_ns`.
+    """
     if unit is None:
         return [(start_ns, 1)]
     if unit in _UNIT_SECONDS:
@@ -86,11 +90,13 @@ class Timeline:
         cuts: further instants at which pieces begin: the bounds of all spans that `totals` gets.
         months: of the account, whose billing periods these are.
         by_period: whether each billing period begins a piece, even where amounts go on.
-        is_first_long: whether the first piece reaches as far as the totals allow, across earlier periods and cuts.
+        is_first_long: whether the first piece reaches as far as the totals allow, across earlier periods and
+            cuts.
 
     Attributes:
         pieces: their bounds, without gaps, from the first instant whose changes matter.
-        first_counted: the number of the first piece of a bucket. The changes of all pieces before it may be added up as the first piece's.
+        first_counted: the number of the first piece of a bucket. The changes of all pieces before it may be
+            added up as the first piece's.
     """
 
     def __init__(
@@ -158,7 +164,8 @@ class Timeline:
 
         Args:
             changes: by piece.
-            spans: the ranges of time in which the amount counts, whenever its changes are timed: start, end, start, end.
+            spans: the ranges of time in which the amount counts, whenever its changes are timed: start, end,
+                start, end.
             ends_ns: the amount ends at this instant, which lies behind all its changes.
         """
         amount: Numbers = 0

@@ -1,14 +1,14 @@
 """Time zones as tables of transitions at UTC instants.
 
-A metric's time zone is looked up when its schema is created. The metric's record carries the resulting `ZoneTable`, and all
-calendar arithmetic (`boundaries`) uses only that table, so replicas with different time zone data compute the same totals.
-When a government changes a zone's rules, stores with newer data (`data_version`) write the new table into the metric's
-record, which is then appended to each partition's log.
+A metric's time zone is looked up when its schema is created. The metric's record carries the resulting
+`ZoneTable`, and all calendar arithmetic (`boundaries`) uses only that table, so replicas with different time
+zone data compute the same totals. When a government changes a zone's rules, stores with newer data
+(`data_version`) write the new table into the metric's record, which is then appended to each partition's log.
 
-`transitions` parses the TZif file (RFC 9636) instead of sampling offsets. It reads every transition in the file and expands
-the POSIX rule in the footer for the years after the last transition, so it misses none, however close together they are.
-The files come from the `tzdata` package if it is installed (pinned, so identical on every node), and otherwise from the
-search path of `zoneinfo`. No other module reads these files.
+`transitions` parses the TZif file (RFC 9636) instead of sampling offsets. It reads every transition in the
+file and expands the POSIX rule in the footer for the years after the last transition, so it misses none,
+however close together they are. The files come from the `tzdata` package if it is installed (pinned, so
+identical on every node), and otherwise from the search path of `zoneinfo`. No other module reads these files.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ HORIZON_S = TIME_END_NS // 10**9  # 2262-04-11T23:47:16Z, the last second that n
 OFFSET_S_MAX = 26 * 3_600  # RFC 9636: no offset is 26 hours or more from UTC
 TRANSITIONS_MAX = 4_096  # in one table; two a year make 584
 
-# Part of `data_version`. Raise it when this module makes other tables from the same files; else nodes of two releases
-# would overwrite each other's tables for ever.
+# Part of `data_version`. Raise it when this module makes other tables from the same files; else nodes of two
+# releases would overwrite each other's tables for ever.
 _READING = 1
 
 _VERSION = re.compile(rb"# version (\d{4}[a-z]+)\s")
@@ -96,8 +96,8 @@ def transitions(zone_name: str) -> ZoneTable:
 def with_past(new: ZoneTable, old: ZoneTable, until_s: int) -> ZoneTable:
     """Return a zone's new table, but with the offsets of the old one up to a UTC second, that second included.
 
-    A day that begins at `until_s` by the old table begins there by the returned one, even if the new clocks show
-    midnight twice: the first midnight counts.
+    A day that begins at `until_s` by the old table begins there by the returned one, even if the new clocks
+    show midnight twice: the first midnight counts.
     """
     kept, dropped = bisect_right(old.instants, until_s), bisect_right(new.instants, until_s)
     changes = [
@@ -114,10 +114,11 @@ def with_past(new: ZoneTable, old: ZoneTable, until_s: int) -> ZoneTable:
 
 
 def data_version() -> str:
-    """Return the version of the time zone data that `transitions` reads here. A later version is a greater string.
+    """Return the version of the time zone data that `transitions` reads here.
 
-    The version is read from disk each time, because the files may be replaced under a running process. It is "" if
-    the `tzdata` distribution isn't installed: systems build their own files in different ways.
+    A later version is a greater string. The version is read from disk each time, because the files may be
+    replaced under a running process. It is "" if the `tzdata` distribution isn't installed: systems build
+    their own files in different ways.
     """
     from importlib import resources
 
@@ -130,8 +131,12 @@ def data_version() -> str:
 
 
 def _read(name: str) -> bytes | None:
-    """Return the TZif file of a zone, or None. The caller has checked the name, so it can't leave the folder."""
-    # Imported late, because few programs with the SDK read a zone, and `import tallymark` would load 20 modules more.
+    """Return the TZif file of a zone, or None.
+
+    The caller has checked the name, so it can't leave the folder.
+    """
+    # Imported late, because few programs with the SDK read a zone, and `import tallymark` would load 20
+    # modules more.
     import zoneinfo
     from importlib import resources
     from pathlib import Path
@@ -153,7 +158,8 @@ def _read(name: str) -> bytes | None:
     return None
 
 
-# A TZif block (RFC 9636, section 3): this header, then transition times, the type of each, the types, and the rest.
+# A TZif block (RFC 9636, section 3): this header, then transition times, the type of each, the types, and the
+# rest.
 #   0      4        5         20        24        28       32       36       40       44
 #   | TZif | version| reserved | isutcnt | isstdcnt| leapcnt| timecnt| typecnt| charcnt|
 _HEADER = struct.Struct(">4sc15x6I")
@@ -166,7 +172,8 @@ def table_from_tzif(name: str, data: bytes) -> ZoneTable:
     """Make a table from the bytes of a TZif file of version 2 or later.
 
     Raises:
-        ValueError, IndexError, struct.error: the file isn't a TZif file of version 2 or later, or counts leap seconds.
+        ValueError, IndexError, struct.error: the file isn't a TZif file of version 2 or later, or counts leap
+            seconds.
     """
     magic, version, *counts = _HEADER.unpack_from(data)
     if magic != b"TZif" or version < b"2":
@@ -220,7 +227,8 @@ def _make_table(name: str, first: int, changes: list[tuple[int, int]]) -> ZoneTa
     return table
 
 
-# --- the footer: a POSIX TZ string (RFC 9636, section 3.3.1) -------------------------------------------------
+# --- the footer: a POSIX TZ string (RFC 9636, section 3.3.1)
+# -------------------------------------------------
 
 _ZONE = r"(?:<[A-Za-z0-9+-]+>|[A-Za-z]{3,})"
 _CLOCK = r"[+-]?\d{1,3}(?::\d\d(?::\d\d)?)?"

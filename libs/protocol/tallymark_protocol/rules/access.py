@@ -1,7 +1,7 @@
-"""Authorization rules: rights, the accounts and metrics that a key is bound to, and the check of each call. Pure.
+"""Authorization rules: rights, the accounts and metrics that a key is bound to, and the check of each call.
 
-`Grants` describes what a caller may do. `check` rejects a call that the grants don't cover. A call type that isn't listed here is
-rejected for every caller with a key, so a new message is denied by default.
+Pure. `Grants` describes what a caller may do. `check` rejects a call that the grants don't cover. A call type
+that isn't listed here is rejected for every caller with a key, so a new message is denied by default.
 """
 
 from __future__ import annotations
@@ -444,7 +444,10 @@ def check(grants: Grants, call: Call) -> None:
 
 
 def _check_request(grants: Grants, request: OperationRequest) -> None:
-    """Refuse an operation whose main steps the grants don't cover. Each step is checked again when it is made."""
+    """Refuse an operation whose main steps the grants don't cover.
+
+    Each step is checked again when it is made.
+    """
     match request:
         case CorrectRequest():
             check(grants, CorrectionApply(0, request.terms, 0))
@@ -480,7 +483,10 @@ def check_sets_caps(grants: Grants) -> None:
 
 
 def check_subject(grants: Grants, code: str, account: int | None) -> None:
-    """Refuse a caller the corrections of a metric for an account, or for all accounts (None). Raises NotAllowedError."""
+    """Refuse a caller the corrections of a metric for an account, or for all accounts (None).
+
+    Raises NotAllowedError.
+    """
     if account is None and grants.accounts is not None:
         raise NotAllowedError("the key is bound to accounts: name one of them")
     check_accounts(grants, [] if account is None else [account])
@@ -488,7 +494,10 @@ def check_subject(grants: Grants, code: str, account: int | None) -> None:
 
 
 def check_shown(code: str) -> None:
-    """Refuse a caller that is bound to accounts the events of a load by themselves, which may not count. Raises NotAllowedError."""
+    """Refuse a caller that is bound to accounts the events of a load by themselves, which may not count.
+
+    Raises NotAllowedError.
+    """
     if is_part(code):
         raise NotAllowedError(_LOAD_OF_OTHERS)
 
@@ -560,7 +569,8 @@ def check_source(
     """
     if covered is not None and source is not None and source.type and source != known:
         raise NotAllowedError(
-            f"the key is bound to metrics, and other metrics may count events of the type {source.type!r:.200}: "
+            "the key is bound to metrics, and other metrics may count events of the type "
+            f"{source.type!r:.200}: "
             "a key for all metrics can set this source"
         )
 
@@ -578,7 +588,8 @@ def check_types(
         for kind in types:
             if kind and kind in others:
                 raise NotAllowedError(
-                    f"CloudEvents of the type {kind!r:.200} are also counted by metrics that this key may not write to"
+                    f"CloudEvents of the type {kind!r:.200} are also counted by metrics that this key may "
+                    "not write to"
                 )
 
 
@@ -613,8 +624,8 @@ def near_hint(near: Sequence[str]) -> str:
 def hide_others(error: TallymarkError, covered: frozenset[str] | None, said: bytes = b"") -> None:
     """Take the metrics and features out of an error that the caller's key doesn't cover.
 
-    An error whose message quotes codes that its request may not have named lists them in its details: `metrics`, `features`, or
-    `near` for those of `near_hint`.
+    An error whose message quotes codes that its request may not have named lists them in its details:
+    `metrics`, `features`, or `near` for those of `near_hint`.
 
     Args:
         error: on its way to the caller.

@@ -1,7 +1,8 @@
 """Encodes audit log entries as events, and redacts entries that concern erased accounts. Pure.
 
-The coordinator stores running operations and the latest infrequent changes. All other entries are events of an internal metric,
-each stored under the affected account, so erasing an account clears its entries along with its usage.
+The coordinator stores running operations and the latest infrequent changes. All other entries are events of
+an internal metric, each stored under the affected account, so erasing an account clears its entries along
+with its usage.
 
 The entry of a grant takes no memory (ADR 53): its event has no id, and is in no cell.
 """
@@ -40,7 +41,10 @@ _decode: Final = msgspec.json.Decoder(AuditEntry).decode
 
 
 def check_unnamed(call: Call) -> None:
-    """Refuse a call that names the metric of the entries, also as a source or in a feature. Raises NotAllowedError."""
+    """Refuse a call that names the metric of the entries, also as a source or in a feature.
+
+    Raises NotAllowedError.
+    """
     if AUDIT_CODE in _codes_reader(type(call))(call):
         raise NotAllowedError(ONLY_THE_CLUSTER)
 

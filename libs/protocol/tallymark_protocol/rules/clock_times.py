@@ -49,7 +49,8 @@ def target_ns(call: ClockAdvance, now_ns: int) -> int:
     found_ns = _months_later(now_ns, call.months) + call.by_ns if call.to_ns is None else call.to_ns
     if found_ns < now_ns:
         raise InvalidRequestError(
-            f"the test clock only moves forward: it is at {rfc3339(now_ns)}, which is after {rfc3339(max(found_ns, 0))}"
+            f"the test clock only moves forward: it is at {rfc3339(now_ns)}, which is after "
+            f"{rfc3339(max(found_ns, 0))}"
         )
     if found_ns - now_ns > limits.CLOCK_ADVANCE_DAYS_MAX * DAY_NS:
         raise too_far

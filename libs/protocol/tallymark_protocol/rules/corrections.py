@@ -26,14 +26,16 @@ _CHOICE_BYTES_MAX: Final = 16 * 1024  # of the texts of a choice, or of an amend
 def sealed_error() -> InvalidRequestError:
     """Return the error for a single void in a sealed period."""
     return InvalidRequestError(
-        "the event's billing period is sealed: its totals can't change any more. A correction with a name (--name) makes an adjustment"
+        "the event's billing period is sealed: its totals can't change any more. A correction with a name "
+        "(--name) makes an adjustment"
     )
 
 
 def sealed_change_error() -> InvalidRequestError:
     """Return the error for any correction in a sealed period of a metric whose amounts go on."""
     return InvalidRequestError(
-        "the level change is in a sealed period, and the level has carried over into later periods: send the opposite "
+        "the level change is in a sealed period, and the level has carried over into later periods: send the "
+        "opposite "
         "change, which counts from the first open instant"
     )
 
@@ -90,7 +92,8 @@ def check_terms(terms: CorrectionTerms, *, is_preview: bool) -> None:
         check_name(terms.name, "the name of a correction")
         if is_internal(terms.name):
             raise InvalidRequestError(
-                f"names that begin with {INTERNAL_PREFIX!r} are reserved for the corrections of erased accounts, which can't be changed"
+                f"names that begin with {INTERNAL_PREFIX!r} are reserved for the corrections of erased "
+                "accounts, which can't be changed"
             )
     for text, what in ((terms.author, "the author of a correction"), (terms.with_load, "the name of a load")):
         if text:
@@ -150,7 +153,8 @@ def amended_value(amendment: Amendment, value: int) -> int:
         right, rest = divmod(value * amendment.factor[0], amendment.factor[1])
         if rest:
             raise InvalidRequestError(
-                f"the stored value {value} times the factor has more decimals than the metric, and values are never rounded"
+                f"the stored value {value} times the factor has more decimals than the metric, and values "
+                "are never rounded"
             )
     if not -limits.VALUE_MAX - 1 <= right <= limits.VALUE_MAX:
         raise InvalidRequestError(f"the amended value {right} is outside of -2^63 to 2^63-1")

@@ -11,7 +11,8 @@ from tallymark_protocol.messages import CustomerList
 
 ORDERS: Final = ("account", "plan", "share", "used", "amount", "left", "overage", "refusals", "runs_out")
 REFUSAL_DAYS: Final = 30  # for which the list counts refusals
-# An account has outgrown its grants if it runs out within so many days, or was refused or had overage as recently.
+# An account has outgrown its grants if it runs out within so many days, or was refused or had overage as
+# recently.
 OUTGROWN_DAYS: Final = 30
 _SEARCH_CHARACTERS_MAX: Final = 256
 
@@ -20,7 +21,8 @@ def check_customer_list(call: CustomerList) -> None:
     """Check a call by itself. Raises InvalidRequestError."""
     if call.order.removeprefix("-") not in ORDERS:
         raise InvalidRequestError(
-            f"order must be one of {', '.join(ORDERS)}, with a - for the largest first, not {call.order!r:.40}"
+            f"order must be one of {', '.join(ORDERS)}, with a - for the largest first, not "
+            f"{call.order!r:.40}"
         )
     if not 0 <= call.limit <= limits.CUSTOMERS_PAGE_MAX:
         raise InvalidRequestError(f"limit must be 0 to {limits.CUSTOMERS_PAGE_MAX}")
@@ -31,7 +33,10 @@ def check_customer_list(call: CustomerList) -> None:
 
 
 def is_reversed(order: str) -> bool:
-    """Return whether an order has the largest position first. Other descending orders negate their keys, so that names still ascend."""
+    """Return whether an order has the largest position first.
+
+    Other descending orders negate their keys, so that names still ascend.
+    """
     return order == "-account"
 
 

@@ -1,8 +1,9 @@
 """The rules for joined accounts, which determine the account that an event counts for. Pure.
 
-Events stay stored under the account they were sent for. A **term** says that an account's events in a range of event time count for
-another account. Each metric has its own range, because joining and separating never change sealed periods. An account's terms never
-overlap, and an account has no term while other accounts count for it. Each event therefore counts for exactly one account.
+Events stay stored under the account they were sent for. A **term** says that an account's events in a range
+of event time count for another account. Each metric has its own range, because joining and separating never
+change sealed periods. An account's terms never overlap, and an account has no term while other accounts count
+for it. Each event therefore counts for exactly one account.
 """
 
 from __future__ import annotations
@@ -74,11 +75,13 @@ def check_join(records: Mapping[int, JoinRecord], account_id: int, into_id: int)
         raise InvalidRequestError("the account is joined into another account already: separate it first")
     if other is not None and other.is_joined:
         raise InvalidRequestError(
-            "the target account is itself joined into another account: join into that account, or separate the two first"
+            "the target account is itself joined into another account: join into that account, or separate "
+            "the two first"
         )
     if any(record.is_joined and record.into_id == account_id for record in records.values()):
         raise InvalidRequestError(
-            "other accounts are joined into the account: separate them first, and join each into the target account"
+            "other accounts are joined into the account: separate them first, and join each into the target "
+            "account"
         )
     if own is not None and own.moved is None:
         raise InvalidRequestError(
@@ -91,7 +94,8 @@ def check_join(records: Mapping[int, JoinRecord], account_id: int, into_id: int)
         )
     if own is not None and len(own.terms) >= TERMS_MAX:
         raise InvalidRequestError(
-            f"sealed periods keep {TERMS_MAX} joins of the account already, which is the limit for an account",
+            f"sealed periods keep {TERMS_MAX} joins of the account already, which is the limit for an "
+            "account",
             code=ErrorCode.TOO_LARGE,
         )
 
@@ -225,7 +229,10 @@ class Joins:
 
 
 def _plans_bound(bounds: Bounds) -> int:
-    """Return the bound for plan lines. Where a record has none, the latest bound of a metric stands for it."""
+    """Return the bound for plan lines.
+
+    Where a record has none, the latest bound of a metric stands for it.
+    """
     return bounds.get(PLANS_UID) or max(bounds.values(), default=0)
 
 

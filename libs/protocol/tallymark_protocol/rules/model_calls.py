@@ -1,8 +1,8 @@
-"""What a call of a language model can cost by a feature's rates, and which metrics count its usage (ADR 54). Pure.
+"""What a call of a language model can cost by a feature's rates, and which metrics count its usage (ADR 54).
 
-A metric counts a **kind** of usage if its code is the kind, or the feature's code, `_` and the kind. A rate may depend on the
-property `priced_as`, which names a **variant**: the model, then any tier of service, then any threshold of long input, as in
-`gpt-5.4 priority >272000`.
+Pure. A metric counts a **kind** of usage if its code is the kind, or the feature's code, `_` and the kind. A
+rate may depend on the property `priced_as`, which names a **variant**: the model, then any tier of service,
+then any threshold of long input, as in `gpt-5.4 priority >272000`.
 """
 
 from __future__ import annotations
@@ -119,7 +119,10 @@ def _counting_draws(
 
 
 def _rate(draw: Draw, properties: Mapping[str, str], feature: str, *, has_prices: bool) -> int:
-    """Return a call's rate. In a table of prices, `otherwise` is a guess; elsewhere it mustn't make a model free unseen."""
+    """Return a call's rate.
+
+    In a table of prices, `otherwise` is a guess; elsewhere it mustn't make a model free unseen.
+    """
     is_listed = draw.by not in {MODEL, PRICED_AS} or properties[draw.by] in draw.rates
     if not is_listed and (has_prices or not draw.otherwise):
         raise InvalidRequestError(

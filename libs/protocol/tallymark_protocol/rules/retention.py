@@ -1,4 +1,7 @@
-"""The rules of retention: which settings are allowed, and how far they let the horizons move (ADR 52). Pure."""
+"""The rules of retention: which settings are allowed, and how far they let the horizons move (ADR 52).
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.horizons import SEALED_NS, Horizons
 from tallymark_protocol.periods.zones import TIME_END_NS
 
-# Between the announcement of horizons and the deletion. Changes that were under way finish and are reviewed meanwhile.
+# Between the announcement of horizons and the deletion. Changes that were under way finish and are reviewed
+# meanwhile.
 NOTICE_NS: Final = DAY_NS
 
 
@@ -46,7 +50,8 @@ def check_retention(retention: Retention) -> None:
             )
     if retention.daily_months > retention.months > 0:
         raise InvalidRequestError(
-            f"retain_daily_months ({retention.daily_months}) must not exceed retain_months ({retention.months}), "
+            f"retain_daily_months ({retention.daily_months}) must not exceed retain_months "
+            f"({retention.months}), "
             "which deletes the days as well"
         )
 

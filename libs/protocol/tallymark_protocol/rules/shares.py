@@ -16,7 +16,10 @@ def highest_rate(draw: Draw) -> int:
 
 
 def allows_shares(caps: Iterable[Cap]) -> bool:
-    """Return whether no cap limits anything. Caps count by time and by property, which a share doesn't know."""
+    """Return whether no cap limits anything.
+
+    Caps count by time and by property, which a share doesn't know.
+    """
     return all(cap.amount is None and not cap.amounts and not cap.per for cap in caps)
 
 

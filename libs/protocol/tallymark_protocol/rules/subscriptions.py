@@ -23,7 +23,10 @@ _LATEST_NS: Final = 7_258_118_400 * 10**9  # the year 2200
 
 
 def check_choices(call: SubscriptionChange) -> None:
-    """Check the fields of a call that have a few possible values, before it is encoded. Raises InvalidRequestError."""
+    """Check the fields of a call that have a few possible values, before it is encoded.
+
+    Raises InvalidRequestError.
+    """
     for field, kind in (
         ("term", Term),
         ("kind", ChangeKind),

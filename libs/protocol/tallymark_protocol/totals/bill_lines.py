@@ -24,7 +24,10 @@ from tallymark_protocol.totals.part_sums import sum_of_parts
 
 
 def keys_for(source: LineSource, group_by: Sequence[str] | None) -> list[str]:
-    """Return the keys by which a line is read. None stands for what a closed bill keeps: all keys, but none of a set, as its groups overlap."""
+    """Return the keys by which a line is read.
+
+    None stands for what a closed bill keeps: all keys, but none of a set, as its groups overlap.
+    """
     if group_by is not None:
         return [key for key in group_by if key in source.keys]
     return [] if aggregation_of(AggType(source.agg_type)).counts_distinct else source.keys

@@ -1,7 +1,8 @@
 """Computes the total of a metric with parts, from a response that has one row per part.
 
-The store adds up parts in the same way (`tallymark_store.queries.counted_parts`). A voided event may have been the minimum, the
-maximum or the latest value, so a total with subtracted events reports none of the three.
+The store adds up parts in the same way (`tallymark_store.queries.counted_parts`). A voided event may have
+been the minimum, the maximum or the latest value, so a total with subtracted events reports none of the
+three.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ def sum_of_parts(rows: Sequence[Row], ordered: tuple[int, int] | None) -> Stats 
     """Return the sum of an account's rows, whose voided ones are subtracted; None if there is no row.
 
     Args:
-        rows: of one bucket. Rows of several groups may be among them, but no sets of several groups, which overlap.
+        rows: of one bucket. Rows of several groups may be among them, but no sets of several groups, which
+            overlap.
         ordered: orders events by time, as in `TotalsResult`.
 
     Raises:

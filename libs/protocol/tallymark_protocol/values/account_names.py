@@ -1,12 +1,13 @@
 """Validates account names, and maps each name to an account number.
 
-Internally, an account is a u64. A name's number is 2^63 plus 63 bits of the name's hash, so it is the same in every cluster and
-after every restore. If two names collide, the name that is registered second gets the next number in the same partition: see
-`numbers_of`. The partition that contains all of a name's candidate numbers is its **home partition**, whose leader registers
-the name.
+Internally, an account is a u64. A name's number is 2^63 plus 63 bits of the name's hash, so it is the same in
+every cluster and after every restore. If two names collide, the name that is registered second gets the next
+number in the same partition: see `numbers_of`. The partition that contains all of a name's candidate numbers
+is its **home partition**, whose leader registers the name.
 
-A string in canonical decimal form is a number: `"42"` is account 42. A string such as `"042"` or `"+42"` is rejected as
-ambiguous, because a file may use it to mean 42. Every other string is a name. Names are compared byte for byte.
+A string in canonical decimal form is a number: `"42"` is account 42. A string such as `"042"` or `"+42"` is
+rejected as ambiguous, because a file may use it to mean 42. Every other string is a name. Names are compared
+byte for byte.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ def account_of(text: str) -> int | str:
     if _NUMERAL.fullmatch(text):
         if not text.isdigit() or (text[0] == "0" and text != "0"):
             raise InvalidRequestError(
-                f"account {text!r:.60} is neither a number in its usual form nor a name: a name must contain characters other than digits"
+                f"account {text!r:.60} is neither a number in its usual form nor a name: a name must contain "
+                "characters other than digits"
             )
         number = int(text) if len(text) <= 20 else limits.ACCOUNT_ID_MAX + 1
         if number > limits.ACCOUNT_ID_MAX:
@@ -87,7 +89,10 @@ def home_of(name: bytes, partition_count: int) -> int:
 
 
 def partition_of_text(text: str, partition_count: int) -> int:
-    """Return the partition of a number in decimal, or the home of a name. Raises InvalidRequestError for other texts."""
+    """Return the partition of a number in decimal, or the home of a name.
+
+    Raises InvalidRequestError for other texts.
+    """
     number = plain_number(text)
     if number is None:
         return home_of(encode_name(text), partition_count)

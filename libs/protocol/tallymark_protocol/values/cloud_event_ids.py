@@ -1,7 +1,7 @@
 """Derives event ids for CloudEvents. Pure.
 
-A CloudEvent is identified by `source` and `id` together, so the event id is a hash of both. The id is the same whether a program
-sends the event or it is loaded from a file.
+A CloudEvent is identified by `source` and `id` together, so the event id is a hash of both. The id is the
+same whether a program sends the event or it is loaded from a file.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Canonical encodings of event ids and unique string values, and the mapping from account to partition.
 
-An encoded event id is a tag byte followed by the content, so `1`, `"1"` and `b"1"` are three different ids in every
-client and every language:
+An encoded event id is a tag byte followed by the content, so `1`, `"1"` and `b"1"` are three different ids in
+every client and every language:
 
     01  str     UTF-8, as given (no Unicode normalisation: two ids that look alike may differ)
     02  bytes   as given
     03  UUID    its 16 bytes, most significant first
-    04  int     two's complement, least significant byte first, in the fewest bytes that keep the sign (0 is one byte)
+    04  int     two's complement, least significant byte first, in the fewest bytes that keep the sign (0 is
+                one byte)
 
 The encoding is one-to-one: `decode_event_id` rejects bytes that `encode_event_id` can't produce.
 """
@@ -34,7 +35,8 @@ def encode_event_id(event_id: EventId) -> bytes:
     """Return an event id's canonical bytes: 2 to `EVENT_ID_BYTES_MAX`, tag included.
 
     Raises:
-        InvalidRequestError: the id has another type (a bool, too), is empty or too long, or has a lone surrogate.
+        InvalidRequestError: the id has another type (a bool, too), is empty or too long, or has a lone
+            surrogate.
     """
     if isinstance(event_id, str):
         encoded = b"\x01" + _utf8(event_id, "an event id")
@@ -105,7 +107,9 @@ def decode_event_id(data: bytes) -> str | bytes | uuid.UUID | int:
 
 
 def encode_text(value: str) -> bytes:
-    """Return the canonical bytes of a COUNT_UNIQUE STRING value: the tag of text and UTF-8. The text may be empty.
+    """Return the canonical bytes of a COUNT_UNIQUE STRING value: the tag of text and UTF-8.
+
+    The text may be empty.
 
     Raises:
         InvalidRequestError: the value isn't a str, is too long, or has a lone surrogate.

@@ -1,7 +1,8 @@
 """The text formats of keys and customer tokens. Pure.
 
     tm_…     a key: 32 random bytes. The coordinator stores only its digest
-    tmc_…    a customer token: its claims, signed with a secret from the coordinator. It is valid only while its issuing key is
+    tmc_…    a customer token: its claims, signed with a secret from the coordinator. It is valid only while
+             its issuing key is
 
 Both are URL-safe base64, with a prefix that lets secret scanners detect leaks.
 """

@@ -1,8 +1,9 @@
 """Maps an account to its partition, and to the partitions that held it before the cluster moved to more partitions (ADR 32). Pure.
 
-A move multiplies the partition count. Each old partition has **successors** that divide its accounts among them: the new partitions
-whose number, modulo the old count, is the old number. The successor that keeps the old number is the **heir**. Every successor
-continues the old partition's offsets, and an event keeps its original partition and offset.
+A move multiplies the partition count. Each old partition has **successors** that divide its accounts among
+them: the new partitions whose number, modulo the old count, is the old number. The successor that keeps the
+old number is the **heir**. Every successor continues the old partition's offsets, and an event keeps its
+original partition and offset.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ class Partitioning(NamedTuple):
         return sorted({partition % count for count in counts[:eras]})
 
     def homes(self, account: int) -> list[int]:
-        """Return the partitions that have an account or had it, ascending. Each has the alerts of its time."""
+        """Return the partitions that have an account or had it, ascending.
+
+        Each has the alerts of its time.
+        """
         return self.lineage(self.home(account))
 
     def count_at(self, partition: int, offset: int) -> int:

@@ -1,8 +1,8 @@
 """Exact conversion between decimals and scaled integers, with six decimal places by default.
 
-Event values are 64-bit integers, and totals never involve floats. `scale` converts a decimal to an event value, and rejects
-a number that `unscale` wouldn't return unchanged. `unscale` converts a total to a decimal. Neither function depends on the
-calling thread's decimal context.
+Event values are 64-bit integers, and totals never involve floats. `scale` converts a decimal to an event
+value, and rejects a number that `unscale` wouldn't return unchanged. `unscale` converts a total to a decimal.
+Neither function depends on the calling thread's decimal context.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ _TEXT_CHARACTERS_MAX = 1_000
 def scale(x: int | float | Decimal | str, decimals: int = DECIMALS) -> int:
     """Convert a decimal number to a scaled integer, `x` times 10^decimals: `scale(45.1) == 45_100_000`.
 
-    The result is never rounded. A float is read as the decimal that Python prints for it, which is its shortest round-trip form.
+    The result is never rounded. A float is read as the decimal that Python prints for it, which is its
+    shortest round-trip form.
 
     Raises:
-        InvalidRequestError: `x` has more than `decimals` decimal places or isn't a finite number, or the result exceeds 64 bits.
+        InvalidRequestError: `x` has more than `decimals` decimal places or isn't a finite number, or the
+            result exceeds 64 bits.
     """
     if isinstance(x, bool):
         raise InvalidRequestError(f"{x!r} is not a number")
@@ -60,7 +62,8 @@ def unscale(v: int, decimals: int = DECIMALS) -> Decimal:
     The result is exact, and has `decimals` decimal places. `v` may be any integer, including a 128-bit sum.
 
     Raises:
-        TypeError: `v` isn't an integer. For example, `min`, `max` and `last_value` are None in a total without events.
+        TypeError: `v` isn't an integer. For example, `min`, `max` and `last_value` are None in a total
+            without events.
     """
     if v is None:
         raise TypeError("None can't be unscaled: a total without events has no min, max and last_value")

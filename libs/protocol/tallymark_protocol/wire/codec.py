@@ -29,8 +29,8 @@ _receipt_decode: Final = msgspec.msgpack.Decoder(Receipt).decode
 _appended_decode: Final = msgspec.msgpack.Decoder(Appended).decode
 _decoders: dict[Any, Any] = {}
 
-# msgspec's errors on bad input: its own errors and UnicodeDecodeError are ValueErrors, input that is nested too deeply
-# is a RecursionError; the other two come from values that their target can't hold.
+# msgspec's errors on bad input: its own errors and UnicodeDecodeError are ValueErrors, input that is nested
+# too deeply is a RecursionError; the other two come from values that their target can't hold.
 _DECODE_ERRORS: Final = (ValueError, RecursionError, TypeError, OverflowError)
 
 

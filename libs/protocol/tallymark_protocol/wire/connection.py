@@ -1,9 +1,10 @@
 """The sans-I/O state machine of one connection: it parses bytes into frames, and enforces which side may send which frame when.
 
-A `Connection` owns framing, the handshake and the connection state. It uses no socket or clock, and decodes only handshake
-bodies. Clients, gateways and stores all drive the same class: `receive_data(bytes)` returns the complete frames, and
-`send(...)` returns the bytes to write. `data_to_send()` returns the connection's automatic responses (PONG to a PING, ERROR
-to a request from a newer protocol version); call it after every `receive_data`.
+A `Connection` owns framing, the handshake and the connection state. It uses no socket or clock, and decodes
+only handshake bodies. Clients, gateways and stores all drive the same class: `receive_data(bytes)` returns
+the complete frames, and `send(...)` returns the bytes to write. `data_to_send()` returns the connection's
+automatic responses (PONG to a PING, ERROR to a request from a newer protocol version); call it after every
+`receive_data`.
 
 These frames change the state, in the same way on both sides; all other frames leave it unchanged::
 
@@ -15,12 +16,13 @@ These frames change the state, in the same way on both sides; all other frames l
     OPEN        GOAWAY   server   DRAINING    no new requests; requests in flight still get responses
     any         anything that isn't allowed   BROKEN
 
-While OPEN, the client sends requests and one-way frames, and the server responds; both may PING. An ERROR with request id 0
-applies to the whole connection and moves it to CLOSED. While DRAINING, the client may send no requests, but the server still
-receives requests that crossed its GOAWAY, and must refuse them. Both sides discard data that arrives while CLOSED.
+While OPEN, the client sends requests and one-way frames, and the server responds; both may PING. An ERROR
+with request id 0 applies to the whole connection and moves it to CLOSED. While DRAINING, the client may send
+no requests, but the server still receives requests that crossed its GOAWAY, and must refuse them. Both sides
+discard data that arrives while CLOSED.
 
-Memory use is limited by the bytes received and by the frame size limit: an announced length allocates nothing. Data is
-copied a constant number of times, however it is fragmented.
+Memory use is limited by the bytes received and by the frame size limit: an announced length allocates
+nothing. Data is copied a constant number of times, however it is fragmented.
 """
 
 from __future__ import annotations
@@ -184,7 +186,8 @@ _ENDED: Final[tuple[State, ...]] = (
     State.CLOSED,
     State.BROKEN,
 )  # a set would call a function of Python for each look
-# The buffer of incomplete frames keeps its memory up to this size; a larger buffer is freed when its frame is complete.
+# The buffer of incomplete frames keeps its memory up to this size; a larger buffer is freed when its frame is
+# complete.
 _KEEP_BUFFER_BYTES: Final = 64 * 1024
 
 
@@ -199,7 +202,8 @@ class Connection:
         refusal: the error that closed the connection, sent or received.
         buffer: the bytes of the one frame that is incomplete; begins with its header.
         output: the connection's own answers that `data_to_send` has not returned yet.
-        strange: on a server, what a client sent that began with something else than HELLO: it may speak another protocol.
+        strange: on a server, what a client sent that began with something else than HELLO: it may speak
+            another protocol.
     """
 
     __slots__ = (
@@ -256,8 +260,9 @@ class Connection:
     def receive_data(self, data: bytes) -> list[Frame]:
         """Take bytes from the peer; return the frames that are now complete, in order.
 
-        After a HELLO the server must call `accept` or `refuse` before it reads on. WELCOME, GOAWAY and the ERROR that
-        closes the connection are returned as well: look at `state` when frames of these types come.
+        After a HELLO the server must call `accept` or `refuse` before it reads on. WELCOME, GOAWAY and the
+        ERROR that closes the connection are returned as well: look at `state` when frames of these types
+        come.
 
         Raises:
             RemoteProtocolError: the peer broke the protocol. The connection is BROKEN from then on: close the
@@ -431,7 +436,10 @@ class Connection:
     def send_header(
         self, kind: int, body_bytes: int, *, request_id: int = 0, flags: int = 0, timeout_ms: int = 0
     ) -> bytes:
-        """Return the header of a frame; the caller writes the body, of `body_bytes`, right after it. See `send`."""
+        """Return the header of a frame; the caller writes the body, of `body_bytes`, right after it.
+
+        See `send`.
+        """
         rule = self._sendable[kind]
         if rule == _NO:
             raise LocalProtocolError(
@@ -479,9 +487,9 @@ class Connection:
     ) -> bytes:
         """Return a server's answer to HELLO: the bytes of a WELCOME, or of the ERROR that refuses the client.
 
-        The answer has the highest version that both sides speak and the features that both have. `mine.version` is not
-        used, and `mine.features` are all the server has. Where `is_open` is False afterwards, the client was refused:
-        write the bytes, then close.
+        The answer has the highest version that both sides speak and the features that both have.
+        `mine.version` is not used, and `mine.features` are all the server has. Where `is_open` is False
+        afterwards, the client was refused: write the bytes, then close.
         """
         hello = self.hello
         if hello is None:

@@ -7,10 +7,11 @@ Every frame is a 16-byte little-endian header, followed by its body::
     5   u8   flags, 0 (none is defined)
     6   u16  0
 
-Types from 16 up come in pairs: an even number is a request, and the next odd number is its response. A peer can therefore
-handle types from newer versions: it responds to an unknown request with an ERROR, and ignores other unknown frames.
-REPLICATE is the only frame that carries data and gets no response; it has no request id.
-A response carries the id of its request. The client chooses ids from 1 to 2^32-1, unique among its requests in flight.
+Types from 16 up come in pairs: an even number is a request, and the next odd number is its response. A peer
+can therefore handle types from newer versions: it responds to an unknown request with an ERROR, and ignores
+other unknown frames. REPLICATE is the only frame that carries data and gets no response; it has no request
+id. A response carries the id of its request. The client chooses ids from 1 to 2^32-1, unique among its
+requests in flight.
 
 This module owns the layout; `connection` decides which frames may be sent when.
 """
@@ -42,8 +43,8 @@ class Frame(NamedTuple):
     body: bytes
 
 
-# The largest size of a frame's body, by type. Types of later versions get the limit of requests: their bodies are read
-# over, not kept.
+# The largest size of a frame's body, by type. Types of later versions get the limit of requests: their bodies
+# are read over, not kept.
 BODY_BYTES_MAX: Final[tuple[int, ...]] = tuple(
     {
         FrameType.HELLO: limits.HANDSHAKE_BYTES_MAX,

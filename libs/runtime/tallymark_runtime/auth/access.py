@@ -1,18 +1,20 @@
 """Authenticates callers and authorizes their calls, using the keys stored in the coordinator.
 
-Every role that accepts calls watches the keys and checks each call against them, so a revoked key stops working within a
-second, even on open connections. A role that is cut off from the coordinator can't see revocations. After `STALE_S` it
-rejects calls that use a key, with a retriable error.
+Every role that accepts calls watches the keys and checks each call against them, so a revoked key stops
+working within a second, even on open connections. A role that is cut off from the coordinator can't see
+revocations. After `STALE_S` it rejects calls that use a key, with a retriable error.
 
     access/key/<name>     `KeyRecord`
     access/secrets        `TokenSecrets`
-    access/required       `Required`; until this record requires keys, a caller without a key may do everything
+    access/required       `Required`; until this record requires keys, a caller without a key may do
+                          everything
     access/outdated       no value: a store has found that the coordinator has gone back to an earlier state
 
 Outdated records may lack a revocation, or that keys are required. Until a recovery has replaced them,
 only nodes and admin keys are served, and the call that begins a recovery.
 
-A caller that presents a key is always limited to that key's rights, so keys can be tested before they are required.
+A caller that presents a key is always limited to that key's rights, so keys can be tested before they are
+required.
 """
 
 from __future__ import annotations
@@ -302,9 +304,10 @@ class Access:
         return Caller(digest=digest_of(credential))
 
     def caller_id(self, caller: Caller | None) -> CallerId:
-        """Return for whom a caller's use of the server counts. None stands for a client that hasn't spoken yet.
+        """Return for whom a caller's use of the server counts.
 
-        Anybody can invent keys, so a key that isn't valid makes no caller of its own.
+        None stands for a client that hasn't spoken yet. Anybody can invent keys, so a key that isn't valid
+        makes no caller of its own.
         """
         is_required = self.catalog.is_required
         if caller is not None:
@@ -440,7 +443,10 @@ def check_events(grants: Grants, kind: int, body: bytes) -> None:
 
 
 def allows_without_parsing(grants: Grants, chunk: bytes) -> bool:
-    """Return whether the grants allow a chunk whose events needn't be parsed for that. The chunk may lack its header."""
+    """Return whether the grants allow a chunk whose events needn't be parsed for that.
+
+    The chunk may lack its header.
+    """
     is_unbound = grants.accounts is None and grants.metrics is None
     return is_unbound and Right.INGEST in grants.rights and not any(map(chunk.__contains__, _PREFIXES))
 

@@ -1,8 +1,8 @@
 """Enforces a caller's rights on the calls that a role makes on the caller's behalf, in an API route or a gateway operation.
 
-The role's client authenticates to the cluster as a node. The client therefore checks each call and chunk itself before sending it,
-with the rules that a gateway applies to a key. Requests are also checked up front; this second check catches any step that the
-first check missed.
+The role's client authenticates to the cluster as a node. The client therefore checks each call and chunk
+itself before sending it, with the rules that a gateway applies to a key. Requests are also checked up front;
+this second check catches any step that the first check missed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _grants: Final = ContextVar("grants", default=EVERYTHING)
 
 
 class _OnBehalfOf:
-    """The context of `on_behalf_of`. Every HTTP request enters one, and a generator would cost three times as much."""
+    """The context of `on_behalf_of`.
+
+    Every HTTP request enters one, and a generator would cost three times as much.
+    """
 
     __slots__ = ("_grants", "_token")
 
@@ -47,7 +50,10 @@ def current_grants() -> Grants:
 
 
 def with_right_to_read() -> contextlib.AbstractContextManager[None]:
-    """Add the right to read, for a step whose result the caller doesn't get. The key's accounts and metrics still bound it."""
+    """Add the right to read, for a step whose result the caller doesn't get.
+
+    The key's accounts and metrics still bound it.
+    """
     grants = _grants.get()
     return on_behalf_of(
         grants if Right.READ in grants.rights else grants._replace(rights=grants.rights | {Right.READ})
@@ -74,7 +80,8 @@ class CallersRights:
             named = message.metrics is not None and message.features is not None
             if not named and (message.covered is None or not covered.issuperset(message.covered)):
                 raise NotAllowedError("the key is bound to metrics: name them")
-        # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
+        # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key
+        # doesn't cover.
         if not isinstance(message, MetricList):
             check_call(_grants.get(), message)
 

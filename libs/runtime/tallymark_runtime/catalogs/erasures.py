@@ -2,8 +2,9 @@
 
     erasures/<account>    `Erasure`; the key contains the account number, and no record contains a name
 
-Once a gateway writes the record, the erasure continues automatically: the partition's leader logs it, every store clears its files,
-and an alerts instance clears webhooks and senders. Records are never deleted, so a store that was offline still sees them.
+Once a gateway writes the record, the erasure continues automatically: the partition's leader logs it, every
+store clears its files, and an alerts instance clears webhooks and senders. Records are never deleted, so a
+store that was offline still sees them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 from tallymark_runtime.object_stores.targets import Target, write_object
 
 ERASURES: Final = b"erasures/"
-# Where alerts instances keep names and customers of accounts. A cluster without such keys needs no instance for an erasure.
+# Where alerts instances keep names and customers of accounts. A cluster without such keys needs no instance
+# for an erasure.
 OF_ALERTS: Final = (b"webhooks/", b"senders/", b"sender_customers/")
 ATTEMPTS_MAX: Final = 16  # at a change with which other changes interfere
 _LISTED: Final = "erased"  # the folder of the list, which has an object for each account
@@ -117,5 +119,8 @@ def add_to_list(target: Target, account_ids: Iterable[int]) -> None:
 
 
 def read_list(target: Target) -> list[int]:
-    """Return the accounts of a list. Objects with other names are those of writers that died. Raises OSError."""
+    """Return the accounts of a list.
+
+    Objects with other names are those of writers that died. Raises OSError.
+    """
     return sorted(number for name in target.names(_LISTED) if (number := plain_number(name)) is not None)

@@ -1,6 +1,7 @@
 """Catalogs of the cluster's metrics, their units and sources, and the cluster's features.
 
-`MetricCatalog.fetch` first lets the catalog catch up, so it finds a metric that was just created through another gateway.
+`MetricCatalog.fetch` first lets the catalog catch up, so it finds a metric that was just created through
+another gateway.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue
 
 
 class MetricCatalog(Catalog):
-    """The metrics. `on_change` is called with each changed record; with `deleted=True` when the metric is gone."""
+    """The metrics.
+
+    `on_change` is called with each changed record; with `deleted=True` when the metric is gone.
+    """
 
     def __init__(
         self, coordinator: Coordinator, on_change: Callable[[MetricRecord], None] = lambda _: None
@@ -98,7 +102,9 @@ class MetricCatalog(Catalog):
 
 
 class UnitsCatalog(Catalog):
-    """The units of metrics. A metric's units are read with its first use, as this catalog may be behind that of metrics.
+    """The units of metrics.
+
+    A metric's units are read with its first use, as this catalog may be behind that of metrics.
 
     Attributes:
         known: by the uids of metrics that were read, their decimals.

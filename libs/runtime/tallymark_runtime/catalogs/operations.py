@@ -1,7 +1,8 @@
 """The records of operations and of the latest audit log entries in the coordinator, and the catalog that watches them.
 
 operations/record/<name>   `OperationRecord`
-operations/owner/<name>    held under a lease: a random token that identifies the gateway task running the operation
+operations/owner/<name>    held under a lease: a random token that identifies the gateway task running the
+                           operation
 operations/version         no value; written whenever an operation is submitted or ends
 """
 
@@ -28,7 +29,8 @@ VERSION: Final = OPERATIONS + b"version"
 ALL_FEATURES: Final = (
     MetricKind.GRANTS.value
 )  # stands among an operation's metrics for the grants of every feature
-# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a backfill, known to lack usage.
+# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a
+# backfill, known to lack usage.
 WITH_HALF_STATES: Final = frozenset(
     {"correct", "revert", "void", "amend", "join", "separate", "apply_loads", "backfill"}
 )
@@ -36,7 +38,10 @@ KEPT_RECORDS: Final = 200  # finished ones, at least; gateways turn older ones i
 
 
 class Rights(msgspec.Struct, frozen=True):
-    """What a key allowed when it submitted an operation. The operation keeps these rights, so a revocation leaves no half state."""
+    """What a key allowed when it submitted an operation.
+
+    The operation keeps these rights, so a revocation leaves no half state.
+    """
 
     rights: list[str]
     accounts: list[int] | None = None
@@ -93,14 +98,20 @@ def put_record(record: OperationRecord) -> Put:
 
 
 def without_erased(record: OperationRecord, erased: Collection[int]) -> OperationRecord:
-    """Return a record without what may name an erased customer. An unfinished operation still needs its request."""
+    """Return a record without what may name an erased customer.
+
+    An unfinished operation still needs its request.
+    """
     if record.request is not None or not any(account in erased for account in record.entry.accounts):
         return record
     return msgspec.structs.replace(record, entry=audit.without_erased(record.entry, erased))
 
 
 def concerns(entry: AuditEntry, metrics: Sequence[str], accounts: Sequence[int]) -> bool:
-    """Return whether an entry may be of one of some metrics, and of one of some accounts. No accounts stand for all."""
+    """Return whether an entry may be of one of some metrics, and of one of some accounts.
+
+    No accounts stand for all.
+    """
     is_cut_short = bool(entry.finished_ns) and len(entry.metrics) == audit.LISTED_MAX
     if not is_cut_short and set(entry.metrics).isdisjoint(metrics):
         return False
@@ -113,7 +124,9 @@ def shares_accounts(entry: AuditEntry, accounts: Sequence[int]) -> bool:
 
 
 class OperationCatalog(Catalog):
-    """Follows the records. `on_change` is called after each change. A record that can't be read counts as absent.
+    """Follows the records.
+
+    `on_change` is called after each change. A record that can't be read counts as absent.
 
     Attributes:
         records: by name.
@@ -160,7 +173,9 @@ class OperationCatalog(Catalog):
         return [one.entry for one in records if one.entry.kind in WITH_HALF_STATES and not one.is_repeat]
 
     async def wait_current(self) -> int:
-        """Wait until the catalog knows of each operation that had begun or ended at this call. Return the revision of the last such change.
+        """Wait until the catalog knows of each operation that had begun or ended at this call.
+
+        Return the revision of the last such change.
 
         Raises:
             UnavailableError: the coordinator can't be reached.

@@ -33,7 +33,9 @@ def unknown_plan(code: str) -> NotFoundError:
 
 
 class PlanVersions:
-    """The stored versions of plans. A plan's version numbers may have gaps, and its highest version is always stored.
+    """The stored versions of plans.
+
+    A plan's version numbers may have gaps, and its highest version is always stored.
 
     Attributes:
         condition: holds while no plan has changed, if the keys are those of all plans.

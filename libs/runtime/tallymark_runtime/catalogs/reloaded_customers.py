@@ -2,8 +2,8 @@
 
     stripe/reloaded/<number>   customers by account, for the senders' record with that number
 
-Such a call leaves the mapping as it is, but tells the follower of Stripe that it wins over a checkout's reference. The
-alerts role writes these records together with the mapping.
+Such a call leaves the mapping as it is, but tells the follower of Stripe that it wins over a checkout's
+reference. The alerts role writes these records together with the mapping.
 """
 
 from __future__ import annotations

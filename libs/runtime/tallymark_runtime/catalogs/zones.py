@@ -1,12 +1,14 @@
 """Keeps the time zone transitions of metrics at the newest time zone data that any node in the cluster has.
 
-A metric's record carries the transitions of its time zone. Governments change the rules, and the updated `tzdata` package
-reaches the nodes at different times. The coordinator therefore stores
+A metric's record carries the transitions of its time zone. Governments change the rules, and the updated
+`tzdata` package reaches the nodes at different times. The coordinator therefore stores
 
-    zone_data              `ZoneData`: the newest version seen on any node; absent until the first metric is created
+    zone_data              `ZoneData`: the newest version seen on any node; absent until the first metric is
+                           created
 
-Before a node writes transitions into a metric's record, it raises this version to that of its own data. A node writes only
-while its version equals the cluster's, so an older package never reverts the changes of a newer package.
+Before a node writes transitions into a metric's record, it raises this version to that of its own data. A
+node writes only while its version equals the cluster's, so an older package never reverts the changes of a
+newer package.
 """
 
 from __future__ import annotations
@@ -64,13 +66,14 @@ async def raise_version(coordinator: Coordinator, version: str) -> Compare | Non
 def keep_sealed(record: MetricRecord, table: ZoneTable, now_ns: int) -> ZoneTable:
     """Return a zone's new clock changes for a metric whose sealed billing periods keep their bounds.
 
-    A sealed total stands on an invoice. If its period ended an hour earlier by the new clocks, that hour would be in the next
-    invoice once more; so the next period begins where the sealed one ended.
+    A sealed total stands on an invoice. If its period ended an hour earlier by the new clocks, that hour
+    would be in the next invoice once more; so the next period begins where the sealed one ended.
     """
     schema = record.schema
     if schema.grace_seconds is None or table == record.zone:
         return table
-    # Log times of partitions may be ahead of this clock; a period that is sealed within a day keeps its bounds as well.
+    # Log times of partitions may be ahead of this clock; a period that is sealed within a day keeps its
+    # bounds as well.
     open_ns = max(now_ns + _SEALING_AHEAD_NS - schema.grace_seconds * 10**9, 0)
     period = period_of(open_ns, schema.period_type, schema.billing_cycle_day, record.zone)
     return with_past(table, record.zone, period.start_ns // 10**9)
@@ -79,7 +82,8 @@ def keep_sealed(record: MetricRecord, table: ZoneTable, now_ns: int) -> ZoneTabl
 class ZoneKeeper:
     """Writes this node's clock changes into the records of metrics that have others.
 
-    Every store of a cluster runs one; a record is changed once, as each change requires the record as it was read.
+    Every store of a cluster runs one; a record is changed once, as each change requires the record as it was
+    read.
 
     Args:
         coordinator: where the records are.

@@ -1,11 +1,12 @@
 """Balances load with the fewest changes: each **choice** selects some of its candidates (**takers**), and no taker is overloaded.
 
-This module owns the arithmetic of placement, and knows nothing about partitions, nodes or the coordinator. It solves a min-cost
-flow problem: flow runs from each choice through its groups to the takers, with at most one unit from a choice to a taker, and
-within each group's limits. The cost of a taker's load is convex, so the cheapest flow is the most even. A taker that the choice
-doesn't prefer costs slightly more, so among the most even flows the search finds one with the fewest changes. The search starts
-from the preferred takers and cancels negative-cost cycles until none remain, which yields a minimum-cost flow. Ties are broken
-by order, so the same input gives the same result.
+This module owns the arithmetic of placement, and knows nothing about partitions, nodes or the coordinator. It
+solves a min-cost flow problem: flow runs from each choice through its groups to the takers, with at most one
+unit from a choice to a taker, and within each group's limits. The cost of a taker's load is convex, so the
+cheapest flow is the most even. A taker that the choice doesn't prefer costs slightly more, so among the most
+even flows the search finds one with the fewest changes. The search starts from the preferred takers and
+cancels negative-cost cycles until none remain, which yields a minimum-cost flow. Ties are broken by order, so
+the same input gives the same result.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class _Flow:
-    """A flow that is being improved. Vertices are numbers: the sink, the takers, the choices, and their groups."""
+    """A flow that is being improved.
+
+    Vertices are numbers: the sink, the takers, the choices, and their groups.
+    """
 
     def __init__(self, choices: Sequence[Choice], loads: dict[str, int]) -> None:
         self.choices = choices
@@ -100,7 +104,10 @@ class _Flow:
         return arcs
 
     def cancel(self) -> bool:
-        """Cancel one cycle of negative cost; return False if there is none. By Bellman and Ford, from all vertices."""
+        """Cancel one cycle of negative cost; return False if there is none.
+
+        By Bellman and Ford, from all vertices.
+        """
         arcs = self.arcs()
         distance = [0] * self.vertices
         parent: list[tuple[int, int, int, int, str] | None] = [None] * self.vertices

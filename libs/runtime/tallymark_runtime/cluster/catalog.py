@@ -1,7 +1,7 @@
 """The base class of catalogs, and the catalogs of the cluster's leaders, nodes and assignments.
 
-A catalog caches coordinator records (see `records`) and keeps them current with a watch. It is never behind a revision that its
-owner waited for with `wait_revision`.
+A catalog caches coordinator records (see `records`) and keeps them current with a watch. It is never behind a
+revision that its owner waited for with `wait_revision`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,9 @@ class Catalog:
                     ) from None
 
     async def catch_up(self) -> None:
-        """Wait until the catalog has all changes that the coordinator had at this call. Callers share one question.
+        """Wait until the catalog has all changes that the coordinator had at this call.
+
+        Callers share one question.
 
         Raises:
             UnavailableError: the coordinator cannot be reached.
@@ -88,7 +90,9 @@ class Catalog:
         await shield(self._question)
 
     async def renew(self) -> None:
-        """Know all items that there are at this call. Where many keys of others change, this takes less time than `catch_up`.
+        """Know all items that there are at this call.
+
+        Where many keys of others change, this takes less time than `catch_up`.
 
         Raises:
             UnavailableError: the coordinator cannot be reached.
@@ -98,7 +102,8 @@ class Catalog:
     async def _ask(self) -> None:
         async with self._asking:
             self._question = None  # later callers need a later answer
-            # With a read in it: a coordinator may answer a transaction without one from a member that is behind.
+            # With a read in it: a coordinator may answer a transaction without one from a member that is
+            # behind.
             now = await self.coordinator.txn([], [Get(CLUSTER)])
         await self.wait_revision(now.revision)
 
@@ -163,10 +168,10 @@ class Catalog:
 
 
 class LeaderCatalog(Catalog):
-    """Who leads which partition. `on_change` is called with a partition whose leader has changed, also to none.
+    """Who leads which partition.
 
-    A key that can't be read counts as absent: the catalog only says where to send requests, the replicas decide who
-    leads.
+    `on_change` is called with a partition whose leader has changed, also to none. A key that can't be read
+    counts as absent: the catalog only says where to send requests, the replicas decide who leads.
     """
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[int], None] = lambda _: None) -> None:
@@ -212,7 +217,10 @@ class LeaderCatalog(Catalog):
 
 
 class NodeCatalog(Catalog):
-    """Which nodes there are. `on_change` is called after each change. A node that can't be read counts as absent."""
+    """Which nodes there are.
+
+    `on_change` is called after each change. A node that can't be read counts as absent.
+    """
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[], None] = lambda: None) -> None:
         super().__init__(coordinator, NODES)

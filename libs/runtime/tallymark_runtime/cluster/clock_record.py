@@ -45,7 +45,10 @@ async def create_clock(coordinator: Coordinator, record: ClockRecord) -> None:
 
 
 async def check_no_test_clock(coordinator: Coordinator) -> None:
-    """Refuse data with a test clock, for a process that would go by the machine's time. Raises InvalidRequestError."""
+    """Refuse data with a test clock, for a process that would go by the machine's time.
+
+    Raises InvalidRequestError.
+    """
     if await read_clock(coordinator) is not None:
         raise InvalidRequestError(ONE_PROCESS)
 

@@ -1,17 +1,18 @@
 """Derives epochs and metric uids from coordinator revisions, in a way that survives the loss of the coordinator's history.
 
-Epochs and uids must never repeat, and must only increase. Revisions increase within one coordinator history, but restart
-lower when the coordinator is restored from a backup. An **epoch base** compensates for that. An epoch is the create revision
-of its leader key plus the base at the time of creation; a metric's uid is derived in the same way. The base is stored at
+Epochs and uids must never repeat, and must only increase. Revisions increase within one coordinator history,
+but restart lower when the coordinator is restored from a backup. An **epoch base** compensates for that. An
+epoch is the create revision of its leader key plus the base at the time of creation; a metric's uid is
+derived in the same way. The base is stored at
 
     epoch_base             `EpochBase`; absent if the history was never lost
 
-Each key also carries the base in its value (`Leader.epoch_base`, the uid of a stored metric), and is written in a transaction
-that requires that base to be current. Every node therefore computes the same number from the key alone, and raising the base
-doesn't affect current leaders.
+Each key also carries the base in its value (`Leader.epoch_base`, the uid of a stored metric), and is written
+in a transaction that requires that base to be current. Every node therefore computes the same number from the
+key alone, and raising the base doesn't affect current leaders.
 
-The base is raised to the current time in microseconds since 1970. That exceeds all earlier epochs and uids as long as the
-coordinator makes fewer than a million changes per second, so the lost history isn't needed. See
+The base is raised to the current time in microseconds since 1970. That exceeds all earlier epochs and uids as
+long as the coordinator makes fewer than a million changes per second, so the lost history isn't needed. See
 docs/internals/adr/0006-epoch-base.md.
 """
 
@@ -99,7 +100,8 @@ async def raise_base(coordinator: Coordinator, now_ns: int, *, seen: int = 0) ->
         wanted = now_ns // 1000
         if wanted <= max(read.base, seen):
             raise InvalidRequestError(
-                f"the clock is wrong: the epoch base would be {wanted}, and {max(read.base, seen)} was reached already"
+                f"the clock is wrong: the epoch base would be {wanted}, and {max(read.base, seen)} was "
+                "reached already"
             )
         if wanted > EPOCH_BASE_MAX:
             raise InvalidRequestError(f"the clock is wrong: the epoch base would be {wanted}")

@@ -1,9 +1,10 @@
 """Renews a node's lease at the coordinator, and tracks the deadline until which the node may rely on the lease's keys.
 
-The deadline is nine tenths of the TTL after the last successful renewal was *sent*, measured in boot time. The lease
-therefore expires on the node before it expires at the coordinator, even if a response is lost. `LeaseKeeper` renews from a task
-on the event loop. `LeaseThread` renews from a thread with its own event loop and connection, so a busy node keeps its
-leaderships. The thread stops renewing if the main loop stalls for half the TTL, so a hung node loses its leaderships.
+The deadline is nine tenths of the TTL after the last successful renewal was *sent*, measured in boot time.
+The lease therefore expires on the node before it expires at the coordinator, even if a response is lost.
+`LeaseKeeper` renews from a task on the event loop. `LeaseThread` renews from a thread with its own event loop
+and connection, so a busy node keeps its leaderships. The thread stops renewing if the main loop stalls for
+half the TTL, so a hung node loses its leaderships.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class LeaseKeeper:
 
     Attributes:
         lease: the present lease's id, 0 while there is none.
-        deadline_ns: on the clock's monotonic time; the node sends no answer that relies on the lease after it.
+        deadline_ns: on the clock's monotonic time; the node sends no answer that relies on the lease after
+            it.
     """
 
     def __init__(self, coordinator: Coordinator, clock: Clock, ttl_s: float) -> None:

@@ -2,8 +2,8 @@
 
     move    `Switch`; `tallymark cluster move` writes it once for each `Stage`
 
-Up to the stage CLOSED, the key is attached to the command's lease. If the command dies, the cluster therefore resumes serving, and
-the command can write MOVED only if no store has served since CLOSED.
+Up to the stage CLOSED, the key is attached to the command's lease. If the command dies, the cluster therefore
+resumes serving, and the command can write MOVED only if no store has served since CLOSED.
 """
 
 from __future__ import annotations
@@ -92,7 +92,8 @@ STAYING: Final = Moving()
 
 def _refusal() -> BackpressureError:
     return BackpressureError(
-        "this cluster is moving to more partitions, and accepts no calls: retry at the new cluster once it is running",
+        "this cluster is moving to more partitions, and accepts no calls: retry at the new cluster once it "
+        "is running",
         details={"retry_after_ms": _RETRY_MS},
     )
 
@@ -140,7 +141,8 @@ def _is_taken_along(operation: Operation) -> bool:
 class FencedCoordinator(ForwardingCoordinator):
     """The port, but from the stage CLOSED on a change that the new cluster would lack raises BackpressureError.
 
-    The condition is a part of the change's transaction, so it also holds for a node that hasn't heard of the switch.
+    The condition is a part of the change's transaction, so it also holds for a node that hasn't heard of the
+    switch.
     """
 
     def _intercepts(self, operation: Operation) -> bool:

@@ -1,15 +1,15 @@
 """Bootstraps a replicated cluster: writes the initial assignments and the founding members of each partition.
 
-This module writes `assignments/` and `founding/` for a new cluster; `planner` chooses the nodes. Every store calls both
-functions whenever a node or a replica appears, until both report that they are done. Any number of stores may do this
-concurrently, and any store may crash at any point: another store completes the work.
+This module writes `assignments/` and `founding/` for a new cluster; `planner` chooses the nodes. Every store
+calls both functions whenever a node or a replica appears, until both report that they are done. Any number of
+stores may do this concurrently, and any store may crash at any point: another store completes the work.
 
     placement              `Placement`: the replication factor, and the initial nodes of every partition
 
-A single transaction on the `placement` key creates the plan, once. Assignments are derived from the plan, and each is written
-only if it is absent. Assignments are never deleted, so a plan that is completed late never overwrites a newer assignment.
-Later changes come from administrative calls: each rewrites the `placement` key, and succeeds only if no other change wrote
-that key in the meantime.
+A single transaction on the `placement` key creates the plan, once. Assignments are derived from the plan, and
+each is written only if it is absent. Assignments are never deleted, so a plan that is completed late never
+overwrites a newer assignment. Later changes come from administrative calls: each rewrites the `placement`
+key, and succeeds only if no other change wrote that key in the meantime.
 """
 
 from __future__ import annotations
@@ -122,8 +122,8 @@ async def _put_absent(coordinator: Coordinator, plan: Placement, partitions: Seq
 async def found_partitions(coordinator: Coordinator, partition_count: int) -> list[int]:
     """Found every partition whose assigned nodes have all registered a copy; return the partitions that are left.
 
-    While partitions are left, call it again when an assignment or a copy appears. A partition is founded once: by the
-    copies that are registered at that moment, under an assignment that has not changed.
+    While partitions are left, call it again when an assignment or a copy appears. A partition is founded
+    once: by the copies that are registered at that moment, under an assignment that has not changed.
 
     Raises:
         UnavailableError: the coordinator can't be reached; call it again.

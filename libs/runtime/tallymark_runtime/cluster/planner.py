@@ -1,20 +1,20 @@
-"""Plans replica placement: computes the desired assignments from the stores and the current assignments. Pure and deterministic.
+"""Plans replica placement: computes the desired assignments from the stores and the current assignments.
 
-The rules, in order of priority:
+Pure and deterministic. The rules, in order of priority:
 
 1. A partition is placed on as many distinct stores as the replication factor.
 2. A draining store ends up empty, and receives no replicas.
-3. A store that is down keeps its replicas until it is replaced (`replaced`), and receives no new replicas. When a partition's
-   replica count is reduced, replicas on such stores are removed first.
-4. A partition's replicas are spread across zones as evenly as the stores allow. Stores without a zone count as one zone. A
-   cluster with as many zones as replicas therefore survives the loss of any zone.
+3. A store that is down keeps its replicas until it is replaced (`replaced`), and receives no new replicas.
+   When a partition's replica count is reduced, replicas on such stores are removed first.
+4. A partition's replicas are spread across zones as evenly as the stores allow. Stores without a zone count
+   as one zone. A cluster with as many zones as replicas therefore survives the loss of any zone.
 5. All stores hold the same number of replicas, as far as the rules above allow.
 6. As few replicas move as possible.
-7. All stores are the preferred leader (the first node of an assignment) of the same number of partitions, as far as the
-   placement allows; as few leaderships move as possible.
+7. All stores are the preferred leader (the first node of an assignment) of the same number of partitions, as
+   far as the placement allows; as few leaderships move as possible.
 
-`rebalanced` applies all rules, and gives a new store its share. `drained` and `replaced` move only the replicas of the stores
-in question, because the operator requested no other moves.
+`rebalanced` applies all rules, and gives a new store its share. `drained` and `replaced` move only the
+replicas of the stores in question, because the operator requested no other moves.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class StoreNode(msgspec.Struct, frozen=True):
 
 
 class Move(msgspec.Struct, frozen=True):
-    """One replica that moves between stores. An added replica has no source (""), and a removed replica has no target."""
+    """One replica that moves between stores.
+
+    An added replica has no source (""), and a removed replica has no target.
+    """
 
     partition: int
     source: str
@@ -215,8 +218,8 @@ def _bounds(
 ) -> dict[str, tuple[int, int]]:
     """Return how many copies each zone gets beside its staying copies, for the most even spread over zones.
 
-    The zones are filled like connected vessels: to one level, but for zones with too few stores or too many staying
-    copies. Where the level lies between two whole numbers, a zone may get either.
+    The zones are filled like connected vessels: to one level, but for zones with too few stores or too many
+    staying copies. Where the level lies between two whole numbers, a zone may get either.
     """
     room: dict[str, int] = {}  # copies a zone can have in all
     held: dict[str, int] = {}  # copies that stay there
@@ -245,7 +248,10 @@ def _with_leaders(
     zones: Mapping[str, str],
     changing: Sequence[int] | None,
 ) -> dict[int, Assignment]:
-    """Put the preferred leader in front. With `changing`, only these partitions may get another one than before."""
+    """Put the preferred leader in front.
+
+    With `changing`, only these partitions may get another one than before.
+    """
     choices, partitions = [], []
     loads = dict.fromkeys(eligible, 0)
     first: dict[int, str] = {}
@@ -276,8 +282,8 @@ def _ordered(
 ) -> Assignment:
     """Return the order of an assignment's nodes: the leader, the former nodes in their order, then the new ones.
 
-    New nodes stand in the order in which they follow the leader in the ring of stores. So when a store goes away, its
-    leaderships fall to several others.
+    New nodes stand in the order in which they follow the leader in the ring of stores. So when a store goes
+    away, its leaderships fall to several others.
     """
     kept = [name for name in before if name in copies and name != first]
     new = sorted(copies - set(kept) - {first})

@@ -1,7 +1,7 @@
 """The records that a cluster stores in its coordinator: their keys, contents and limits.
 
-    metrics/<code>         `definitions.metrics.encode_record`; the stored uid is the epoch base, and `metric_of` adds the
-                           key's create revision
+    metrics/<code>         `definitions.metrics.encode_record`; the stored uid is the epoch base, and
+                           `metric_of` adds the key's create revision
     units/<code>           `Units` of a metric; see `decimals_of`
     sources/<code>         `EventSource` of a metric
     features/<code>        `definitions.features.encode_feature`; the uid is derived like a metric's
@@ -12,10 +12,10 @@
     epoch_base             `EpochBase`: the number that is added to revisions; see `epochs`
     zone_data              the version of the time zone data that metrics use; see `catalogs.zones`
 
-Other modules define more records: `assignments` for replicas and their nodes, `placement` for a new cluster's initial plan,
-`move_switch` for a move to more partitions, `clock_record` for a test clock, `catalogs.operations` for operations and the audit log, and
-`catalogs.joins` for `joins/<account>` and `earlier_joins/<account>/<changes>`.
-`recovery.kinds` lists all kinds of records.
+Other modules define more records: `assignments` for replicas and their nodes, `placement` for a new cluster's
+initial plan, `move_switch` for a move to more partitions, `clock_record` for a test clock,
+`catalogs.operations` for operations and the audit log, and `catalogs.joins` for `joins/<account>` and
+`earlier_joins/<account>/<changes>`. `recovery.kinds` lists all kinds of records.
 """
 
 from __future__ import annotations
@@ -91,7 +91,10 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class Units(msgspec.Struct, frozen=True):
-    """The units of a metric's values. They lie beside the metric's record, which older releases refuse to extend."""
+    """The units of a metric's values.
+
+    They lie beside the metric's record, which older releases refuse to extend.
+    """
 
     decimals: int
     is_hidden: bool = False  # whether only callers know them, and totals are shown as stored
@@ -112,7 +115,8 @@ class Load(msgspec.Struct, frozen=True):
     created_ns: int
     metric_uid: int  # a code that is deleted and created again has other loads
     code: str = ""  # of the metric that has the events that count, or counted last
-    staged_code: str = ""  # of the newest complete version that is staged; early releases know no other, and write no `versions`
+    # of the newest complete version that is staged; early releases know no other, and write no `versions`
+    staged_code: str = ""
     changed_ns: int = 0  # when it was applied or reverted last
     versions: tuple[StagedVersion, ...] = ()  # the staged ones, the oldest first
 
@@ -142,7 +146,8 @@ class Cluster(msgspec.Struct, frozen=True):
     format_version: int = FORMAT_VERSION
     # Random; data directories carry it, so that they never meet another coordinator's state.
     cluster_id: str = ""
-    # How long event ids are remembered: verdicts depend on it, so it is the same for every copy of a partition.
+    # How long event ids are remembered: verdicts depend on it, so it is the same for every copy of a
+    # partition.
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS
     moves: tuple[Move, ...] = ()  # that the cluster has come from, the oldest first
     origin_id: str = ""  # after a move or a restore, the `lasting_id` of the cluster before
@@ -166,8 +171,8 @@ def units_key(code: str) -> bytes:
 def decimals_of(metric: KeyValue, units: KeyValue | None) -> int | None:
     """Return the decimals of a metric's units; None where it has none.
 
-    A gateway of an older release deletes a metric without its units. They are older than the code's next metric, and
-    count for nothing.
+    A gateway of an older release deletes a metric without its units. They are older than the code's next
+    metric, and count for nothing.
     """
     found = _units_of(metric, units)
     return None if found is None or found.is_hidden else found.decimals
@@ -196,7 +201,10 @@ def former_sources_prefix(counted: str) -> bytes:
 
 
 def source_of(metric: KeyValue, source: KeyValue | None) -> EventSource | None:
-    """Return a metric's source; None where it has none. Older releases leave one behind, as in `decimals_of`."""
+    """Return a metric's source; None where it has none.
+
+    Older releases leave one behind, as in `decimals_of`.
+    """
     if source is None or source.mod_revision < metric.create_revision:
         return None
     return decode_value(EventSource, source)
@@ -240,7 +248,9 @@ def node_key(role: str, node_id: str) -> bytes:
 
 
 def metric_of(item: KeyValue) -> MetricRecord:
-    """Return the metric under a key. Its uid is the base that it was stored with plus the key's create revision.
+    """Return the metric under a key.
+
+    Its uid is the base that it was stored with plus the key's create revision.
 
     Raises:
         RemoteProtocolError: the value is no record of that key's metric.
@@ -301,6 +311,7 @@ async def read_cluster(coordinator: Coordinator) -> Cluster:
     found = decode_value(Cluster, item)
     if found.format_version not in (FORMAT_VERSION, MOVED_VERSION):
         raise RemoteProtocolError(
-            f"the cluster has format version {found.format_version}; this software knows versions up to {MOVED_VERSION}"
+            f"the cluster has format version {found.format_version}; this software knows versions up to "
+            f"{MOVED_VERSION}"
         )
     return found

@@ -1,8 +1,9 @@
 """The port and the implementations of the coordinator, which is the registry of leaders, nodes and metrics.
 
-`Coordinator` is the port, modeled on etcd v3. `MemoryCoordinator` keeps its state in memory, and `FileCoordinator` in a
-synced file. `RemoteCoordinator` calls a `CoordinatorService` in another process, and `etcd.EtcdCoordinator` calls an etcd
-cluster. `open_remote` opens the coordinator named in a setting. The coordinator never receives usage data.
+`Coordinator` is the port, modeled on etcd v3. `MemoryCoordinator` keeps its state in memory, and
+`FileCoordinator` in a synced file. `RemoteCoordinator` calls a `CoordinatorService` in another process, and
+`etcd.EtcdCoordinator` calls an etcd cluster. `open_remote` opens the coordinator named in a setting. The
+coordinator never receives usage data.
 """
 
 from tallymark_runtime.coordinator.factory import open_remote

@@ -1,24 +1,27 @@
 """Implements the coordinator port on etcd's v3 API.
 
-This module translates the port's operations into etcd calls. Its watches survive the loss of an etcd member. All keys of a
-cluster share one prefix, so several clusters can use the same etcd.
+This module translates the port's operations into etcd calls. Its watches survive the loss of an etcd member.
+All keys of a cluster share one prefix, so several clusters can use the same etcd.
 
-A watch is one gRPC stream to one member. When the stream ends for any reason, a new stream starts on the next member, at the
-revision after the last event, so no event is lost or duplicated. etcd sends all changes of a revision in one message unless
-fragmentation is requested, so an item never contains a partial revision.
+A watch is one gRPC stream to one member. When the stream ends for any reason, a new stream starts on the next
+member, at the revision after the last event, so no event is lost or duplicated. etcd sends all changes of a
+revision in one message unless fragmentation is requested, so an item never contains a partial revision.
 
-After a long time without events, the next member would have to read all history since the last event, or would find it
-compacted. The watch therefore requests progress notifications: after every ten minutes without an event, etcd reports the
-revision that the watch has reached, and the next stream starts after that revision.
+After a long time without events, the next member would have to read all history since the last event, or
+would find it compacted. The watch therefore requests progress notifications: after every ten minutes without
+an event, etcd reports the revision that the watch has reached, and the next stream starts after that
+revision.
 
-etcd accepts a watch that starts exactly at the compacted revision, although deletions at that revision may be lost. A watch
-that needs history therefore starts one revision earlier, which etcd rejects in that case, and discards the extra events.
+etcd accepts a watch that starts exactly at the compacted revision, although deletions at that revision may be
+lost. A watch that needs history therefore starts one revision earlier, which etcd rejects in that case, and
+discards the extra events.
 
-etcd's lease TTLs are whole seconds, with a minimum of 1.5 election timeouts (two seconds by default); a shorter or fractional
-TTL is rounded up. A holder that relies on the requested TTL stops early, never late. `lease_keepalive` returns the actual TTL.
+etcd's lease TTLs are whole seconds, with a minimum of 1.5 election timeouts (two seconds by default); a
+shorter or fractional TTL is rounded up. A holder that relies on the requested TTL stops early, never late.
+`lease_keepalive` returns the actual TTL.
 
-A deposed etcd leader that was paused may renew a lease that its successor lets expire. A renewal therefore counts only after
-the same member responds to a request that needs a quorum, in the same Raft term.
+A deposed etcd leader that was paused may renew a lease that its successor lets expire. A renewal therefore
+counts only after the same member responds to a request that needs a quorum, in the same Raft term.
 """
 
 from __future__ import annotations
@@ -88,9 +91,9 @@ _KEEPALIVE_ATTEMPT_S: Final = 0.5  # short: a second attempt must fit into a lea
 class EtcdCoordinator:
     """A coordinator in an etcd cluster.
 
-    Reads, watches, lease grants and renewals go on at the next member until `timeout_s` has passed without an answer.
-    A change is sent once, to a member that has just shown that it works: UnavailableError leaves open whether it took
-    effect. If the answer to a grant is lost, the granted lease runs out.
+    Reads, watches, lease grants and renewals go on at the next member until `timeout_s` has passed without an
+    answer. A change is sent once, to a member that has just shown that it works: UnavailableError leaves open
+    whether it took effect. If the answer to a grant is lost, the granted lease runs out.
 
     Args:
         addresses: "host:port" of one or more members.
@@ -269,9 +272,10 @@ class EtcdCoordinator:
     async def _watch_on(
         self, endpoint: Endpoint, prefix: bytes, following: int
     ) -> AsyncGenerator[tuple[list[WatchEvent], int], None]:
-        """Watch on one member. Yield an empty list when the watch is ready, then lists of changes, which may be empty.
+        """Watch on one member.
 
-        With each list comes the revision up to which all changes were given.
+        Yield an empty list when the watch is ready, then lists of changes, which may be empty. With each list
+        comes the revision up to which all changes were given.
 
         Raises:
             CompactedError: the member no longer has some of the changes.
@@ -295,7 +299,10 @@ class EtcdCoordinator:
     # ------------------------------------------------------------ the members
 
     async def size(self) -> Size:
-        """Return how much etcd holds; see the port. The fullest member counts, because its quota stops all changes."""
+        """Return how much etcd holds; see the port.
+
+        The fullest member counts, because its quota stops all changes.
+        """
         return max(map(size_of, await self._statuses()), key=lambda size: (size.is_refusing, size.file_bytes))
 
     async def versions(self) -> list[str]:
@@ -314,8 +321,10 @@ class EtcdCoordinator:
             if error.retriable or _DENIED not in error.message:
                 raise
             raise UnavailableError(
-                f"{error.message}: can't check whether etcd is nearly full or has a known bug. etcd 3.5.28 to 3.5.31, and 3.6 before "
-                "3.6.12, report their status only to users with the role `root`: update etcd, or grant the role to etcd_user",
+                f"{error.message}: can't check whether etcd is nearly full or has a known bug. etcd 3.5.28 "
+                "to 3.5.31, and 3.6 before "
+                "3.6.12, report their status only to users with the role `root`: update etcd, or grant the "
+                "role to etcd_user",
                 retriable=False,
             ) from error
 
@@ -386,7 +395,8 @@ class _WatchStream:
             if not created.created:
                 raise RemoteProtocolError("etcd sent an unexpected response to a new watch")
             if not self._endpoint.uses(self._channel):
-                # A connection that is dropped while it is made is never closed, and the watch would wait for ever.
+                # A connection that is dropped while it is made is never closed, and the watch would wait for
+                # ever.
                 raise ConnectionAbortedError("the connection was dropped")
         except FOREIGN_ERRORS as error:
             reason = self._reason(error)
@@ -424,7 +434,8 @@ class _WatchStream:
     def _reason(self, error: BaseException) -> TallymarkError:
         """Return the `TallymarkError` for a foreign error."""
         if isinstance(error, StreamTerminatedError):
-            # etcd resets a stream right after the status that says why. grpclib has both, and raises the reset.
+            # etcd resets a stream right after the status that says why. grpclib has both, and raises the
+            # reset.
             try:
                 self._stream._maybe_raise()
             except GRPCError as status:
@@ -442,5 +453,6 @@ class _WatchStream:
             )
         if response.canceled:
             raise UnavailableError(
-                f"etcd at {self._endpoint.address} ended a watch: {response.cancel_reason or 'no reason given'}"
+                f"etcd at {self._endpoint.address} ended a watch: "
+                f"{response.cancel_reason or 'no reason given'}"
             )

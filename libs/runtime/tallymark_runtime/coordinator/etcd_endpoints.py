@@ -1,20 +1,21 @@
 """Connections to etcd's members: member selection, failover and deadlines.
 
-This module owns endpoint rotation, deadlines and the mapping of foreign errors; it knows nothing about keys. One member is
-`current` and receives all new calls. A call that gets no response makes the next member current. Every call has its own
-deadline, because a paused process accepts connections but never responds.
+This module owns endpoint rotation, deadlines and the mapping of foreign errors; it knows nothing about keys.
+One member is `current` and receives all new calls. A call that gets no response makes the next member
+current. Every call has its own deadline, because a paused process accepts connections but never responds.
 
 There are three call modes:
 
-- `repeat` is for idempotent calls. Each attempt has a short timeout, and a failed attempt is retried on the next member.
-- `once` is for mutations. The member must have shown within the last second that it can reach a quorum; the request is
-  then sent once. If no response arrives, the mutation may have taken effect.
-- `hold` is for watches, and for the duration of a mutation. The member is probed every second. If it doesn't respond, its
-  connection is closed, which ends all calls on that connection.
+- `repeat` is for idempotent calls. Each attempt has a short timeout, and a failed attempt is retried on the
+  next member.
+- `once` is for mutations. The member must have shown within the last second that it can reach a quorum; the
+  request is then sent once. If no response arrives, the mutation may have taken effect.
+- `hold` is for watches, and for the duration of a mutation. The member is probed every second. If it doesn't
+  respond, its connection is closed, which ends all calls on that connection.
 
-When a connection is lost, grpclib wakes the call by cancelling its task, and never uncancels the task. A later
-`asyncio.timeout` in the same task would mistake its own expiry for a cancellation. `isolated` therefore runs every call in
-a separate task.
+When a connection is lost, grpclib wakes the call by cancelling its task, and never uncancels the task. A
+later `asyncio.timeout` in the same task would mistake its own expiry for a cancellation. `isolated` therefore
+runs every call in a separate task.
 """
 
 from __future__ import annotations
@@ -225,7 +226,10 @@ class Endpoint:
             self._pulse = asyncio.get_running_loop().create_task(self._feel_pulse())
 
     async def _feel_pulse(self) -> None:
-        """Ask for signs of life at least once, and while long calls run. Close a connection that gives none."""
+        """Ask for signs of life at least once, and while long calls run.
+
+        Close a connection that gives none.
+        """
         loop = asyncio.get_running_loop()
         pulse = etcd.RangeRequest(key=self.probe.key, count_only=True, serializable=True)
         try:
@@ -324,8 +328,8 @@ class Endpoints:
 
         Args:
             ask: the call.
-            attempt_s: how long an attempt may take. It doubles after each round in which all members failed, as the
-                answer itself may take long.
+            attempt_s: how long an attempt may take. It doubles after each round in which all members failed,
+                as the answer itself may take long.
 
         Raises:
             TallymarkError: the answer is an error, or no answer came.
@@ -413,8 +417,8 @@ class Endpoints:
             try:
                 return await attempt(endpoint, max(deadline - began_at, 0.001))
             except asyncio.CancelledError:
-                # The caller's deadline may have been shorter than the attempt's. The next call goes to another
-                # member.
+                # The caller's deadline may have been shorter than the attempt's. The next call goes to
+                # another member.
                 if loop.time() - began_at > _IMPATIENT_S:
                     endpoint.suspect()
                     self.rotate(endpoint)

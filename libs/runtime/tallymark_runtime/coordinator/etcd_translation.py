@@ -1,7 +1,7 @@
 """Translates keys, transactions, events and errors between the coordinator port and etcd. Pure.
 
-In etcd, every key has the cluster's prefix, which is hidden from callers. A malformed response from etcd raises
-`RemoteProtocolError`.
+In etcd, every key has the cluster's prefix, which is hidden from callers. A malformed response from etcd
+raises `RemoteProtocolError`.
 """
 
 from __future__ import annotations
@@ -194,7 +194,8 @@ def revision_of(header: etcd.ResponseHeader | None) -> int:
     return header.revision
 
 
-# etcd's quota where `--quota-backend-bytes` isn't given, and the largest that etcd's documentation recommends.
+# etcd's quota where `--quota-backend-bytes` isn't given, and the largest that etcd's documentation
+# recommends.
 _QUOTA_DEFAULT: Final = 2 * 1024**3
 _QUOTA_MOST: Final = 8 * 1024**3
 
@@ -202,8 +203,8 @@ _QUOTA_MOST: Final = 8 * 1024**3
 def size_of(status: etcd.StatusResponse) -> Size:
     """Return how much one member holds.
 
-    Members from etcd 3.6 on give their quota. An older member is taken to have the default quota, or the largest
-    recommended one if its file is larger than the default.
+    Members from etcd 3.6 on give their quota. An older member is taken to have the default quota, or the
+    largest recommended one if its file is larger than the default.
     """
     quota_bytes = status.db_size_quota
     if quota_bytes <= 0:

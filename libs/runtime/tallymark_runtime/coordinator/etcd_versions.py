@@ -1,8 +1,9 @@
 """Detects etcd versions with known bugs that affect a cluster. Pure.
 
-In versions older than those in `_SOUND`, a member that resumes after a pause can serve stale reads and renew revoked leases.
-Before 3.4.31 and 3.5.13, etcd can also revoke live leases (etcd-io/etcd#15247), so a store loses its leaderships early.
-Stored usage remains correct in both cases, because a partition's replicas fence leaders by epoch.
+In versions older than those in `_SOUND`, a member that resumes after a pause can serve stale reads and renew
+revoked leases. Before 3.4.31 and 3.5.13, etcd can also revoke live leases (etcd-io/etcd#15247), so a store
+loses its leaderships early. Stored usage remains correct in both cases, because a partition's replicas fence
+leaders by epoch.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ def warning_of(versions: Iterable[str]) -> str:
         return ""
     sound = ", ".join(f"{major}.{minor}.{patch}" for (major, minor), patch in _SOUND.items())
     return (
-        f"a member of etcd has version {' or '.join(affected)}: after its process or machine was halted for a while, it can "
+        f"a member of etcd has version {' or '.join(affected)}: after its process or machine was halted for "
+        "a while, it can "
         f"answer with outdated keys, and renew leases that were revoked; update it to {sound} or newer"
     )

@@ -1,7 +1,7 @@
 """Parses the coordinator setting, and opens the coordinator that it names.
 
-`embedded` is stored in the store's data directory, and the store opens it directly. `tcp://host:port` runs in another process.
-`etcd://host:port,host:port,...` is an etcd cluster, reached through any of its members.
+`embedded` is stored in the store's data directory, and the store opens it directly. `tcp://host:port` runs in
+another process. `etcd://host:port,host:port,...` is an etcd cluster, reached through any of its members.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ class EtcdFiles(msgspec.Struct, frozen=True, kw_only=True):
     password: str = ""
 
     def context(self) -> ssl.SSLContext | None:
-        """Return what encrypts the connections; None: nothing does. Raises InvalidRequestError for wrong files."""
+        """Return what encrypts the connections; None: nothing does.
+
+        Raises InvalidRequestError for wrong files.
+        """
         if not self.authority:
             return None
         context = ssl.create_default_context()
@@ -96,7 +99,8 @@ def open_remote(
     addresses = addresses_of(url)
     if not addresses:
         raise InvalidRequestError(
-            'this role needs coordinator = "tcp://host:port", the address of the store that embeds the coordinator, '
+            'this role needs coordinator = "tcp://host:port", the address of the store that embeds the '
+            "coordinator, "
             f'or "etcd://host:port,..."; it is {url!r}'
         )
     if not is_etcd(url):

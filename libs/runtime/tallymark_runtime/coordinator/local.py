@@ -1,8 +1,8 @@
 """In-process coordinators: `MemoryCoordinator`, and `FileCoordinator`, which persists to a synced file.
 
-This module drives the pure objects of `state`. Mutations are queued, applied together to a clone of the state, and written.
-Only then are they acknowledged and visible to readers and watchers. Mutations that arrive during a write go into the next
-write. Leases use the monotonic clock and end with the process.
+This module drives the pure objects of `state`. Mutations are queued, applied together to a clone of the
+state, and written. Only then are they acknowledged and visible to readers and watchers. Mutations that arrive
+during a write go into the next write. Leases use the monotonic clock and end with the process.
 """
 
 from __future__ import annotations
@@ -106,7 +106,10 @@ class MemoryCoordinator:
         return Size(self._state.size_bytes, limits.COORDINATOR_STATE_BYTES_MAX)
 
     async def watch(self, prefix: bytes, from_revision: int = 0) -> AsyncIterator[list[WatchEvent]]:
-        """Iterate over changes; see the port. Events are read from the history: a slow reader costs nothing."""
+        """Iterate over changes; see the port.
+
+        Events are read from the history: a slow reader costs nothing.
+        """
         self._check_usable()
         following = from_revision if from_revision > 0 else self._state.revision + 1
         while True:
@@ -174,8 +177,8 @@ class MemoryCoordinator:
                     try:
                         mutation.result = mutation.apply(work)
                     except TallymarkError as error:
-                        # The mutation was refused before it changed anything, but perhaps because of another one in
-                        # this group.
+                        # The mutation was refused before it changed anything, but perhaps because of another
+                        # one in this group.
                         _fail(mutation.future, error)
                 if work.revision != self._state.revision:
                     try:
@@ -209,7 +212,10 @@ class MemoryCoordinator:
         self.failed.set()
 
     async def _persist(self, image: Image) -> None:
-        """Make a state durable. After a retriable error none of it is durable; any other error ends the coordinator."""
+        """Make a state durable.
+
+        After a retriable error none of it is durable; any other error ends the coordinator.
+        """
 
     def _wake(self) -> None:
         self._changed.set()
@@ -237,8 +243,8 @@ class MemoryCoordinator:
     async def lease_revoke(self, lease: int) -> None:
         """End a lease; see the port.
 
-        If a full disk keeps the lease's keys from being deleted, the call fails at once, because a stopping node
-        can't wait for room.
+        If a full disk keeps the lease's keys from being deleted, the call fails at once, because a stopping
+        node can't wait for room.
         """
         self._check_usable()
         self._leases.remove(lease)
@@ -268,7 +274,10 @@ class MemoryCoordinator:
                 return
 
     def _arm(self) -> None:
-        """Set the timer for the lease that runs out first. It checks again then, as leases may have been renewed."""
+        """Set the timer for the lease that runs out first.
+
+        It checks again then, as leases may have been renewed.
+        """
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

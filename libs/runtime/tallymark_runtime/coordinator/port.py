@@ -1,14 +1,15 @@
 """The coordinator port: keys, transactions, watches and leases, with the semantics of etcd v3.
 
-Keys and values are bytes. Every transaction that changes a key increments the **revision** by one. A key has a create
-revision, the revision of its last change, and a version that starts at 1 and increases by 1 with each put. A read sees every
-change that was acknowledged before the read.
+Keys and values are bytes. Every transaction that changes a key increments the **revision** by one. A key has
+a create revision, the revision of its last change, and a version that starts at 1 and increases by 1 with
+each put. A read sees every change that was acknowledged before the read.
 
-To track a prefix, a caller lists it and then watches it from the next revision. `follow` does both, and lists the prefix again
-if the watch falls behind the retained history.
+To track a prefix, a caller lists it and then watches it from the next revision. `follow` does both, and lists
+the prefix again if the watch falls behind the retained history.
 
-Errors: `InvalidRequestError` for keys, values and transactions that exceed the limits; `NotFoundError` for unknown or expired
-leases; `UnavailableError` if the coordinator is unreachable, in which case a mutation may still have taken effect.
+Errors: `InvalidRequestError` for keys, values and transactions that exceed the limits; `NotFoundError` for
+unknown or expired leases; `UnavailableError` if the coordinator is unreachable, in which case a mutation may
+still have taken effect.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from tallymark_protocol.errors import ErrorCode, TallymarkError
 
 
 class KeyValue(msgspec.Struct, frozen=True, array_like=True):
-    """A key's state. In the event of a deletion the value is empty, the version 0 and mod_revision the deletion's."""
+    """A key's state.
+
+    In the event of a deletion the value is empty, the version 0 and mod_revision the deletion's.
+    """
 
     key: bytes
     value: bytes
@@ -34,7 +38,10 @@ class KeyValue(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Target(enum.IntEnum):
-    """The property that a comparison checks. An absent key has 0 everywhere, and no value: comparing that never holds."""
+    """The property that a comparison checks.
+
+    An absent key has 0 everywhere, and no value: comparing that never holds.
+    """
 
     VERSION = 0
     CREATE_REVISION = 1
@@ -94,10 +101,11 @@ class RangeResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Size(msgspec.Struct, frozen=True, array_like=True):
-    """How much a coordinator holds, and its quota. A coordinator that has reached its quota refuses every change.
+    """How much a coordinator holds, and its quota.
 
-    `file_bytes` is the size of etcd's database file, to which its quota applies. The file never shrinks by itself.
-    Space that a compaction frees in it is used again, so the file grows only if `used_bytes` does.
+    A coordinator that has reached its quota refuses every change. `file_bytes` is the size of etcd's database
+    file, to which its quota applies. The file never shrinks by itself. Space that a compaction frees in it is
+    used again, so the file grows only if `used_bytes` does.
     """
 
     used_bytes: int  # keys, values, and the history that is still kept
@@ -163,14 +171,18 @@ class Coordinator(Protocol):
     async def txn(
         self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation] = ()
     ) -> TxnResult:
-        """Execute `success` if all comparisons hold, else `failure`, in one step. A key may be changed once."""
+        """Execute `success` if all comparisons hold, else `failure`, in one step.
+
+        A key may be changed once.
+        """
         ...
 
     def watch(self, prefix: bytes, from_revision: int = 0) -> AsyncIterator[list[WatchEvent]]:
         """Iterate over changes of keys that begin with `prefix`, in order, from `from_revision` on.
 
-        0 means from the first step of the iteration on. Each item has all changes of one or more whole revisions. The
-        iteration ends only by `aclose`, cancellation or an error. After a CompactedError list the prefix again.
+        0 means from the first step of the iteration on. Each item has all changes of one or more whole
+        revisions. The iteration ends only by `aclose`, cancellation or an error. After a CompactedError list
+        the prefix again.
         """
         ...
 
@@ -205,8 +217,8 @@ class Snapshot(msgspec.Struct, frozen=True):
 async def follow(coordinator: Coordinator, prefix: bytes) -> AsyncIterator[Snapshot | list[WatchEvent]]:
     """Iterate over the state of a prefix and what happens to it afterwards.
 
-    Gives a `Snapshot` first, then lists of changes, and a new snapshot whenever the history between could not be
-    had. Errors other than CompactedError come through.
+    Gives a `Snapshot` first, then lists of changes, and a new snapshot whenever the history between could not
+    be had. Errors other than CompactedError come through.
     """
     while True:
         listed = await coordinator.range(prefix)

@@ -1,7 +1,8 @@
 """The coordinator port over the frame protocol: `RemoteCoordinator` is the client, and `CoordinatorService` is the server.
 
-An operation is sent as a `CoordinatorCall`, with its name and its arguments in MessagePack. A watch is a series of long polls.
-Each poll names the revision to continue from, so no event is lost when a connection breaks.
+An operation is sent as a `CoordinatorCall`, with its name and its arguments in MessagePack. A watch is a
+series of long polls. Each poll names the revision to continue from, so no event is lost when a connection
+breaks.
 """
 
 from __future__ import annotations
@@ -120,9 +121,9 @@ def serve_coordinator(coordinator: PollableCoordinator) -> CoordinatorService:
 class RemoteCoordinator:
     """The coordinator of another process.
 
-    Reads and watches retry over lost connections until `timeout_s` has passed without an answer. A mutation is sent
-    once: UnavailableError leaves open whether it took effect, unless its code is CLOSED because there was no
-    connection.
+    Reads and watches retry over lost connections until `timeout_s` has passed without an answer. A mutation
+    is sent once: UnavailableError leaves open whether it took effect, unless its code is CLOSED because there
+    was no connection.
 
     Args:
         address: "host:port" of the process with the coordinator.
@@ -187,7 +188,10 @@ class RemoteCoordinator:
         await self._write("lease_revoke", encode(lease))
 
     async def size(self) -> Size:
-        """Return how much the coordinator holds; see the port. InvalidRequestError: the other process is too old."""
+        """Return how much the coordinator holds; see the port.
+
+        InvalidRequestError: the other process is too old.
+        """
         return decode(Size, await self._read("size", encode(None)))
 
     async def close(self) -> None:
@@ -224,7 +228,8 @@ class RemoteCoordinator:
         Args:
             operation: its name.
             body: its arguments.
-            wait_s: how long the server may take beyond the timeout; a poll's timeout begins with its first failure.
+            wait_s: how long the server may take beyond the timeout; a poll's timeout begins with its first
+                failure.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_s if wait_s == 0 else None

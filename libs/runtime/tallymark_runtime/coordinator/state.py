@@ -1,8 +1,9 @@
 """The embedded coordinator's state as pure objects: keys with their revisions, and leases.
 
-This module implements the semantics of transactions, revisions and leases, without files, clocks or waiting. `CoordinatorState`
-is durable. A mutation is applied to a `clone`, which replaces the visible state once it is written, so readers never see changes
-that could still be lost. `Leases` exist only in memory, and take the time as an argument.
+This module implements the semantics of transactions, revisions and leases, without files, clocks or waiting.
+`CoordinatorState` is durable. A mutation is applied to a `clone`, which replaces the visible state once it is
+written, so readers never see changes that could still be lost. `Leases` exist only in memory, and take the
+time as an argument.
 """
 
 from __future__ import annotations
@@ -353,8 +354,8 @@ class _Lease:
 class Leases:
     """The leases of this process.
 
-    The upper half of an id is the state's incarnation, so an id of an earlier process never matches a lease of this
-    one.
+    The upper half of an id is the state's incarnation, so an id of an earlier process never matches a lease
+    of this one.
     """
 
     __slots__ = ("_leases", "_next_id")

@@ -3,24 +3,27 @@
     coordinator.state       the current state
     coordinator.state.new   the file that the next state is written to
     coordinator.created     marks that a state existed, so that the loss of the state file is detected
-    coordinator.lock        locked while a coordinator has the folder open, so that two processes never serve the same state
+    coordinator.lock        locked while a coordinator has the folder open, so that two processes never serve
+                            the same state
 
-A file that doesn't contain a complete state is damaged. Damage is an error, and is never treated as an empty state::
+A file that doesn't contain a complete state is damaged. Damage is an error, and is never treated as an empty
+state::
 
     0   8s   magic "TMCOORD1"
     8   u32  CRC-32C of [12, end)
     12  u32  length of the image
     16  ...  the image, MessagePack
 
-The next state is written to the second file and synced. Then the two files swap names, and the folder is synced. Each write thus
-overwrites the state before last, in disk space that is already allocated, so a server can start even if another program filled the
-disk. Images are padded so that both files keep their length.
+The next state is written to the second file and synced. Then the two files swap names, and the folder is
+synced. Each write thus overwrites the state before last, in disk space that is already allocated, so a server
+can start even if another program filled the disk. Images are padded so that both files keep their length.
 
-Part of the padding is reserved for changes that add no permanent keys. A starting server registers itself in leased keys, whose size
-varies slightly between starts. Changes from callers, such as new metrics, are rejected once only that reserve is left.
+Part of the padding is reserved for changes that add no permanent keys. A starting server registers itself in
+leased keys, whose size varies slightly between starts. Changes from callers, such as new metrics, are
+rejected once only that reserve is left.
 
-On a copy-on-write file system, overwriting the second file fails on a full disk. A reserve file is then deleted to free space
-(`disk.reserved`).
+On a copy-on-write file system, overwriting the second file fails on a full disk. A reserve file is then
+deleted to free space (`disk.reserved`).
 """
 
 from __future__ import annotations
@@ -235,7 +238,10 @@ def write_image(folder: Path, image: Image) -> None:
 
 
 def _locked(folder: Path, flags: int) -> int:
-    """Return the descriptor of a folder's lock. The end of the process closes it, and so unlocks the folder."""
+    """Return the descriptor of a folder's lock.
+
+    The end of the process closes it, and so unlocks the folder.
+    """
     lock = os.open(folder / _LOCK_NAME, flags | os.O_CLOEXEC, 0o644)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -264,7 +270,10 @@ def _packed(image: Image) -> bytes:
 
 
 def _write_file(path: Path, data: bytes) -> None:
-    """Write a whole file durably, over the bytes that it has. It is for this user alone: the state has secrets of webhooks and senders."""
+    """Write a whole file durably, over the bytes that it has.
+
+    It is for this user alone: the state has secrets of webhooks and senders.
+    """
     flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
     descriptor = os.open(path, flags, 0o600)
     try:

@@ -1,12 +1,13 @@
 """Detects file systems that need free space to overwrite existing bytes.
 
-Most file systems overwrite in place: once a file is filled, it can always be rewritten, however full the disk is. A
-copy-on-write file system first writes the new bytes elsewhere. If zero blocks take no space, a zero-filled file also reserves
-none. An overwrite can therefore fail for lack of space. btrfs and ZFS reserve the space at write time, so the write fails
-rather than the following sync. On macOS every disk counts as copy-on-write, as APFS is.
+Most file systems overwrite in place: once a file is filled, it can always be rewritten, however full the disk
+is. A copy-on-write file system first writes the new bytes elsewhere. If zero blocks take no space, a
+zero-filled file also reserves none. An overwrite can therefore fail for lack of space. btrfs and ZFS reserve
+the space at write time, so the write fails rather than the following sync. On macOS every disk counts as
+copy-on-write, as APFS is.
 
-The btrfs attribute that disables copy-on-write for a file (`chattr +C`) makes this worse. btrfs then reserves no space, but
-must still copy a block that is overwritten after a snapshot, so the sync fails.
+The btrfs attribute that disables copy-on-write for a file (`chattr +C`) makes this worse. btrfs then reserves
+no space, but must still copy a block that is overwritten after a snapshot, so the sync fails.
 """
 
 from __future__ import annotations

@@ -28,7 +28,10 @@ _COPIED_BYTES_MAX: Final = 2**18  # in one step of `load_pages`
 
 
 class _OffLoop:
-    """Makes system calls on mappings, but never on an event loop. The end of a removed file's mapping frees its disk blocks."""
+    """Makes system calls on mappings, but never on an event loop.
+
+    The end of a removed file's mapping frees its disk blocks.
+    """
 
     def __init__(self) -> None:
         self._calls: collections.deque[Callable[[], object]] = collections.deque()
@@ -95,7 +98,10 @@ def is_loaded(view: npt.NDArray[Any]) -> bool:
 
 
 def load_pages(views: Iterable[npt.NDArray[Any]]) -> None:
-    """Read the pages of a few views from the disk. Call it in a thread: it waits without the interpreter's lock."""
+    """Read the pages of a few views from the disk.
+
+    Call it in a thread: it waits without the interpreter's lock.
+    """
     for address, length in _page_ranges(views):
         scratch = ctypes.create_string_buffer(min(length, _COPIED_BYTES_MAX))
         for done in range(0, length, _COPIED_BYTES_MAX):
@@ -103,7 +109,10 @@ def load_pages(views: Iterable[npt.NDArray[Any]]) -> None:
 
 
 def release_pages(view: npt.NDArray[Any]) -> None:
-    """Take a view's pages out of the process's resident memory. The view stays valid, and the page cache keeps them."""
+    """Take a view's pages out of the process's resident memory.
+
+    The view stays valid, and the page cache keeps them.
+    """
     _OFF_LOOP.call(partial(_advise, view, system_calls.NOT_NEEDED))
 
 

@@ -1,7 +1,8 @@
 """An in-memory implementation of the disk port that simulates crashes, a full disk, I/O errors and corruption.
 
-It either overwrites in place or behaves like a copy-on-write file system. In copy-on-write mode, every write needs free space for
-its blocks, and replaced blocks are freed only at the sync. Zero blocks take no space, as on a compressing file system.
+It either overwrites in place or behaves like a copy-on-write file system. In copy-on-write mode, every write
+needs free space for its blocks, and replaced blocks are freed only at the sync. Zero blocks take no space, as
+on a compressing file system.
 """
 
 from __future__ import annotations
@@ -251,8 +252,8 @@ class MemoryDisk:
         """Give a file another name."""
         self._memory.check("rename", old)
         inode = self._inode(old, "rename")
-        # This is one change in the journal: after a crash between two changes the file would exist twice or not at
-        # all.
+        # This is one change in the journal: after a crash between two changes the file would exist twice or
+        # not at all.
         del self._memory.names[self._folder + old]
         self._memory.names[self._folder + new] = inode
         self._memory.pending.append((self._folder, f"{self._folder}{old}\0{self._folder}{new}", inode))
@@ -323,9 +324,9 @@ class MemoryDisk:
     def crash(self, rng: random.Random, *, torn: bool = True, lose_all: bool = False) -> None:
         """Lose power. Durable bytes survive; of the others any part may.
 
-        Unsynced writes survive whole or not at all, each by itself and in any order; with `torn` also in part (any
-        set of their sectors, or up to any byte). Names survive up to some point of their history. With `lose_all`
-        only durable bytes and names survive. Open files must not be used afterwards.
+        Unsynced writes survive whole or not at all, each by itself and in any order; with `torn` also in part
+        (any set of their sectors, or up to any byte). Names survive up to some point of their history. With
+        `lose_all` only durable bytes and names survive. Open files must not be used afterwards.
         """
         memory = self._memory
         memory.locks.clear()

@@ -6,7 +6,8 @@ from typing import Final
 
 from tallymark_runtime.disk.port import ByteArray, File
 
-# Between two syncs. Beside syncs of 4 MiB, a sync of the log took 5 ms; beside these 1 ms, and files are written as fast.
+# Between two syncs. Beside syncs of 4 MiB, a sync of the log took 5 ms; beside these 1 ms, and files are
+# written as fast.
 SYNC_BYTES: Final = 1024 * 1024
 
 

@@ -1,19 +1,20 @@
 """The disk port: the minimal file operations that durable state needs, with a real and an in-memory implementation.
 
-A `Disk` is a folder. Names are file names within it, and `at(folder)` returns the same port for a subfolder. Only the
-following is guaranteed to be durable:
+A `Disk` is a folder. Names are file names within it, and `at(folder)` returns the same port for a subfolder.
+Only the following is guaranteed to be durable:
 
 - bytes: after `File.sync`, or after `File.write_sync` returns, for the bytes of that call;
 - names (create, rename, remove): after `Disk.sync_dir`.
 
 Anything else may survive a crash completely, partly or not at all.
 
-`RealDisk` uses POSIX. `MemoryDisk` tracks synced and unsynced bytes separately, so `crash` can lose or tear unsynced writes;
-it can also simulate I/O errors, a full disk and corruption. Both pass the same contract tests. Every `OSError` becomes a
-`DiskError`. Callers can distinguish a full disk (`DiskFullError`) and a missing file (`FileMissingError`) from all other
-errors, after which the file's content is unknown.
+`RealDisk` uses POSIX. `MemoryDisk` tracks synced and unsynced bytes separately, so `crash` can lose or tear
+unsynced writes; it can also simulate I/O errors, a full disk and corruption. Both pass the same contract
+tests. Every `OSError` becomes a `DiskError`. Callers can distinguish a full disk (`DiskFullError`) and a
+missing file (`FileMissingError`) from all other errors, after which the file's content is unknown.
 
-Overwriting existing bytes needs no free space, except on copy-on-write file systems (`Disk.overwrite_bytes`, `file_systems`).
+Overwriting existing bytes needs no free space, except on copy-on-write file systems (`Disk.overwrite_bytes`,
+`file_systems`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ ByteArray = npt.NDArray[np.uint8]
 
 
 class DiskError(Exception):
-    """A file operation failed; `errno` says how. After a failed write or sync the file's content is unknown."""
+    """A file operation failed; `errno` says how.
+
+    After a failed write or sync the file's content is unknown.
+    """
 
     def __init__(self, operation: str, name: str, number: int) -> None:
         super().__init__(f"{operation} {name!r}: {os.strerror(number)}")
@@ -97,7 +101,8 @@ class File(Protocol):
         """Write like `write`, and return only when these bytes are durable.
 
         Raises:
-            DiskFullError: there was no room for these bytes, and nothing was synced. They may be written again.
+            DiskFullError: there was no room for these bytes, and nothing was synced. They may be written
+                again.
             FileMissingError: the file was removed, so its bytes would be lost with the process.
             DiskError: the file's content is unknown.
         """
@@ -118,8 +123,8 @@ class File(Protocol):
     def map(self) -> ByteArray:
         """Return a read-only view of the whole file at its present length; later writes show in it.
 
-        The view stays valid after `close` and after the file's removal, and keeps no descriptor. `mappings` loads and
-        releases its pages.
+        The view stays valid after `close` and after the file's removal, and keeps no descriptor. `mappings`
+        loads and releases its pages.
         """
         ...
 
@@ -132,7 +137,10 @@ class Disk(Protocol):
     """A folder of files."""
 
     def at(self, folder: str) -> Disk:
-        """Return the port for a folder inside this one, without waiting. Its first use creates it durably if it is missing."""
+        """Return the port for a folder inside this one, without waiting.
+
+        Its first use creates it durably if it is missing.
+        """
         ...
 
     def list(self) -> list[str]:

@@ -1,7 +1,7 @@
 """A read-only variant of `RealDisk`, for inspecting a data directory.
 
-It creates nothing, not even a missing folder, and opens files read-only. Methods that would change the folder raise a
-`DiskError` (EROFS).
+It creates nothing, not even a missing folder, and opens files read-only. Methods that would change the folder
+raise a `DiskError` (EROFS).
 """
 
 from __future__ import annotations

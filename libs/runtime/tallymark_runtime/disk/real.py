@@ -49,9 +49,9 @@ class RealFile:
     def write_sync(self, position: int, parts: Sequence[BytesLike]) -> None:
         """Write `parts` durably.
 
-        `SYNCED_WRITE` does the write and its sync in one system call, so a thread that does nothing else releases the
-        interpreter lock once instead of twice. It doesn't tell which of the two has failed. So if a lack of room is
-        likely, and may pass, there are two calls, as on a system without that flag.
+        `SYNCED_WRITE` does the write and its sync in one system call, so a thread that does nothing else
+        releases the interpreter lock once instead of twice. It doesn't tell which of the two has failed. So
+        if a lack of room is likely, and may pass, there are two calls, as on a system without that flag.
         """
         if self._takes_room is None:
             with mapped("stat", self._name):

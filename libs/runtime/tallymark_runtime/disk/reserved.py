@@ -1,10 +1,10 @@
 """A disk wrapper that reserves free space for overwrites on copy-on-write file systems.
 
-On such a file system an overwrite needs free space, even in a preallocated file. It fails when the disk is full, and other
-programs may fill the disk at any time. A file named `RESERVE` therefore occupies some space from the start. When an overwrite
-runs out of space, the reserve is deleted and the overwrite is retried. New and growing files never use the reserve. An
-overwrite frees the blocks that it replaces, so `restore` soon recovers most of the reserve, and all of it once the disk has
-free space again.
+On such a file system an overwrite needs free space, even in a preallocated file. It fails when the disk is
+full, and other programs may fill the disk at any time. A file named `RESERVE` therefore occupies some space
+from the start. When an overwrite runs out of space, the reserve is deleted and the overwrite is retried. New
+and growing files never use the reserve. An overwrite frees the blocks that it replaces, so `restore` soon
+recovers most of the reserve, and all of it once the disk has free space again.
 
 The reserve contains incompressible bytes.
 """
@@ -93,7 +93,10 @@ class Reserve:
 
 
 async def keep(reserve: Reserve, offload: Callable[..., Awaitable[bool]]) -> None:
-    """Restore a reserve whenever it was used and the disk has room again. `offload` runs calls that wait for the disk."""
+    """Restore a reserve whenever it was used and the disk has room again.
+
+    `offload` runs calls that wait for the disk.
+    """
     while True:
         await asyncio.sleep(RESTORE_S)
         if not reserve.is_whole:

@@ -17,7 +17,8 @@ BUFFERS: Final = Family(
 EVICTIONS: Final = Family(
     "tallymark_admission_evictions_total",
     "counter",
-    "Connections and unfinished requests that were ended to make room. The kinds of caller are `key`, `token`, `anonymous`, "
+    "Connections and unfinished requests that were ended to make room. The kinds of caller are `key`, "
+    "`token`, `anonymous`, "
     "`node`, and `open` where no key is required.",
     ("kind",),
 )

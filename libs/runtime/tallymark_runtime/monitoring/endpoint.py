@@ -1,16 +1,16 @@
 """The HTTP endpoint for monitoring: `/metrics`, `/healthz`, `/readyz`.
 
-This module owns the sockets; `telemetry` and `readiness` produce the responses. Requests are parsed by h11, a strict sans-I/O
-HTTP/1.1 library. Everything is limited: connections by `admission`, as those of an anonymous caller, one request per connection of a few kilobytes without a
-body, and one deadline for reading, responding and closing. A malformed or slow client therefore costs no more than one small
-object for a few seconds.
+This module owns the sockets; `telemetry` and `readiness` produce the responses. Requests are parsed by h11, a
+strict sans-I/O HTTP/1.1 library. Everything is limited: connections by `admission`, as those of an anonymous
+caller, one request per connection of a few kilobytes without a body, and one deadline for reading, responding
+and closing. A malformed or slow client therefore costs no more than one small object for a few seconds.
 
     GET /metrics    200  telemetry, in the Prometheus text format
     GET /healthz    200 while the process is alive, else 503 with the reason: restart it
     GET /readyz     200 while the process is ready, else 503 with the reason: send it no traffic
 
-The endpoint runs on the role's event loop, so if the loop is stuck, the endpoint stops responding along with the role. It
-requires no key: listen on an address that only the monitoring system can reach.
+The endpoint runs on the role's event loop, so if the loop is stuck, the endpoint stops responding along with
+the role. It requires no key: listen on an address that only the monitoring system can reach.
 """
 
 from __future__ import annotations
@@ -176,7 +176,10 @@ class _Connection(asyncio.Protocol):
         self._transport.count_buffers(self._received)
 
     def eof_received(self) -> bool:
-        """Asyncio: the other side sends no more, and may still read its answer. The transport closes after that."""
+        """Asyncio: the other side sends no more, and may still read its answer.
+
+        The transport closes after that.
+        """
         self._has_eof = True
         return self._answering is not None and not self._answered
 
@@ -204,7 +207,10 @@ class _Connection(asyncio.Protocol):
         self._answer(*self._endpoint.answer(path), with_body=with_body)
 
     def _answer(self, status: int, content_type: str, body: bytes, *, with_body: bool = True) -> None:
-        """Send the only answer, then the end of the stream. The other side closes the connection, or the deadline does."""
+        """Send the only answer, then the end of the stream.
+
+        The other side closes the connection, or the deadline does.
+        """
         assert self._transport is not None, "an answer has a connection"
         assert not self._answered, "there is one answer"
         self._answered = True
@@ -219,8 +225,8 @@ class _Connection(asyncio.Protocol):
         head = self._http.send(h11.Response(status_code=status, headers=headers, reason=_REASONS[status]))
         assert head is not None, "a response has a head"
         self._transport.write(head + body if with_body else head)
-        # Not close(): with bytes of the request still unread that would reset the connection, and the answer might
-        # be lost with it.
+        # Not close(): with bytes of the request still unread that would reset the connection, and the answer
+        # might be lost with it.
         if self._transport.can_write_eof() and not self._has_eof:
             self._transport.write_eof()
         else:

@@ -1,13 +1,14 @@
 """A role's gRPC server: `grpc.health.v1.Health`, and any other gRPC services of the role.
 
-This module owns one grpclib server. Health is reported for the whole process under the service name "", and for each other
-service that the role names. `Watch` sends the current state and then each change, until the caller disconnects or the server
-closes.
+This module owns one grpclib server. Health is reported for the whole process under the service name "", and
+for each other service that the role names. `Watch` sends the current state and then each change, until the
+caller disconnects or the server closes.
 
-This server is not on the data path. A role is SERVING while it is ready for requests. It is NOT_SERVING before that and as soon
-as shutdown begins, so load balancers stop routing to it before it exits.
+This server is not on the data path. A role is SERVING while it is ready for requests. It is NOT_SERVING
+before that and as soon as shutdown begins, so load balancers stop routing to it before it exits.
 
-Its connections count as those of an anonymous caller, whatever key their calls show: the little that administration needs fits.
+Its connections count as those of an anonymous caller, whatever key their calls show: the little that
+administration needs fits.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Low-overhead instruments for hot paths: plain numbers that `telemetry` reads at each scrape.
 
-Counters are plain `int` attributes of the objects that count. This module defines the only other instrument, a histogram, which
-costs a binary search and two additions per observation. Instruments never lock or allocate. Each instrument has one writer
-thread; a reader in another thread may see the latest observation in one of the instrument's numbers but not yet in the other.
+Counters are plain `int` attributes of the objects that count. This module defines the only other instrument,
+a histogram, which costs a binary search and two additions per observation. Instruments never lock or
+allocate. Each instrument has one writer thread; a reader in another thread may see the latest observation in
+one of the instrument's numbers but not yet in the other.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ class Histogram:
 
 
 def count_in(counts: dict[int, int], key: int, n: int = 1) -> None:
-    """Add `n` under a key, on rare paths. Keys may come from a peer, so beyond `_KEYS_MAX` new keys count under -1."""
+    """Add `n` under a key, on rare paths.
+
+    Keys may come from a peer, so beyond `_KEYS_MAX` new keys count under -1.
+    """
     if key not in counts and len(counts) >= _KEYS_MAX:
         key = -1
     counts[key] = counts.get(key, 0) + n

@@ -13,7 +13,8 @@ LAG: Final = Family(
 STALLS: Final = Family(
     "tallymark_loop_stalls_total",
     "counter",
-    f"Times that the event loop was {STALL_NS // 10**6} ms late or more, with the module responsible. The causes are "
+    f"Times that the event loop was {STALL_NS // 10**6} ms late or more, with the module responsible. The "
+    "causes are "
     "`computing`, `system_call`, `interpreter_lock`, `garbage_collection` and `no_processor`.",
     ("cause", "module"),
 )

@@ -1,8 +1,8 @@
 """Tracks the readiness and liveness of a process, which all health endpoints report.
 
-Each component of a process adds a **check**: a function that returns a message saying why the component can't serve, or "" if
-it can. A process is ready when it has at least one check, all checks return "", and it isn't shutting down. It is alive until a
-component fails permanently.
+Each component of a process adds a **check**: a function that returns a message saying why the component can't
+serve, or "" if it can. A process is ready when it has at least one check, all checks return "", and it isn't
+shutting down. It is alive until a component fails permanently.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ class Readiness:
     """The readiness of one process.
 
     Attributes:
-        is_stopping: set as soon as the process begins to stop: load balancers then leave it, while it still answers
-            requests under way.
+        is_stopping: set as soon as the process begins to stop: load balancers then leave it, while it still
+            answers requests under way.
     """
 
     def __init__(self) -> None:

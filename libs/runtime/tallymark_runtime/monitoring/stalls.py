@@ -1,7 +1,8 @@
 """Measures how late the event loop runs a timer, and names the cause of each stall.
 
-A timer on the loop ticks every `TICK_NS`. A thread wakes when a tick is overdue, and notes which module is running. The late tick
-then compares the time that the loop computed, collected garbage and waited for a processor.
+A timer on the loop ticks every `TICK_NS`. A thread wakes when a tick is overdue, and notes which module is
+running. The late tick then compares the time that the loop computed, collected garbage and waited for a
+processor.
 """
 
 from __future__ import annotations
@@ -163,7 +164,8 @@ def _without_collections() -> Iterator[None]:
 @_without_collections()
 def _sample_of(loop_thread: int | None, was_locked_out: bool) -> Sample:
     frames = sys._current_frames()
-    # This frame would form a cycle with `frames`, and keep the arrays of all threads' frames until a full collection.
+    # This frame would form a cycle with `frames`, and keep the arrays of all threads' frames until a full
+    # collection.
     del frames[threading.get_ident()]
     own = "" if loop_thread is None else _module_of(frames.pop(loop_thread, None), "asyncio.runners")
     workers = (_module_of(frame, "concurrent.futures.thread") for frame in frames.values())

@@ -1,17 +1,20 @@
 """Collects a process's telemetry for Prometheus, on demand at each scrape.
 
-This module turns the instruments on hot paths (`instruments`, plain `int` attributes) into the text of a scrape. Nothing is
-global: each process creates one `Telemetry` and adds a **source** for each role, a function that reads the role's numbers into
-a `Scrape`. Roles in the same process share families, and each series appears once in its family.
+This module turns the instruments on hot paths (`instruments`, plain `int` attributes) into the text of a
+scrape. Nothing is global: each process creates one `Telemetry` and adds a **source** for each role, a
+function that reads the role's numbers into a `Scrape`. Roles in the same process share families, and each
+series appears once in its family.
 
-Each family is declared next to the source that fills it, as a `Family` constant in a module named `telemetry`. Its description
-is both the HELP line of a scrape and the family's row in docs/reference/telemetry.md, which `make docs` generates.
+Each family is declared next to the source that fills it, as a `Family` constant in a module named
+`telemetry`. Its description is both the HELP line of a scrape and the family's row in
+docs/reference/telemetry.md, which `make docs` generates.
 
-Label values come from enums and from the cluster's own names (partition, node, kind, reason), never from caller input. If a
-family still exceeds `SERIES_MAX`, its newest series are dropped and counted in `tallymark_telemetry_dropped`.
+Label values come from enums and from the cluster's own names (partition, node, kind, reason), never from
+caller input. If a family still exceeds `SERIES_MAX`, its newest series are dropped and counted in
+`tallymark_telemetry_dropped`.
 
-If a source raises an exception, only that source is missing from the scrape. The error is logged, and counted in
-`tallymark_telemetry_failures_total`.
+If a source raises an exception, only that source is missing from the scrape. The error is logged, and counted
+in `tallymark_telemetry_failures_total`.
 """
 
 from __future__ import annotations
@@ -194,7 +197,8 @@ def add_codes(scrape: Scrape, family: Family, counts: dict[int, int], *labels: s
 def add_outcomes(scrape: Scrape, family: Family, stored: int, others: dict[int, int]) -> None:
     """Add a counter by events' outcome, the family's only label: "stored", or the name of a `Reason`.
 
-    Outcomes that never came are added as 0: a rate doesn't see a counter's first step if that step makes the series.
+    Outcomes that never came are added as 0: a rate doesn't see a counter's first step if that step makes the
+    series.
     """
     scrape.add(family, stored, "stored")
     _add_named(scrape, family, dict.fromkeys(_REASON_NAMES, 0) | others, _REASON_NAMES, ())

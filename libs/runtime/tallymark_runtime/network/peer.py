@@ -1,10 +1,10 @@
 """`PeerClient`: the client that one role uses to call another, with one address and many requests in flight.
 
-The client owns the `Link` to its peer. It connects or reconnects on demand, and makes requests wait while too many are in
-flight. `tallymark_framing.link` describes responses, timeouts and unresponsive peers.
+The client owns the `Link` to its peer. It connects or reconnects on demand, and makes requests wait while too
+many are in flight. `tallymark_framing.link` describes responses, timeouts and unresponsive peers.
 
-When a connection fails, its requests fail with `UnavailableError`, although the peer may have executed them. After a failed
-connection attempt, the next attempt backs off for up to a second, with jitter.
+When a connection fails, its requests fail with `UnavailableError`, although the peer may have executed them.
+After a failed connection attempt, the next attempt backs off for up to a second, with jitter.
 """
 
 from __future__ import annotations
@@ -137,8 +137,8 @@ class PeerClient(LinkOwner):
     def _start_connecting(self) -> asyncio.Task[Link]:
         if self._closed:
             raise _closed()
-        # An attempt that has just failed may not have been cleared away yet. Waiting for it wouldn't yield to the loop, so
-        # a caller that tries until the connection stands would never let the loop go on.
+        # An attempt that has just failed may not have been cleared away yet. Waiting for it wouldn't yield to
+        # the loop, so a caller that tries until the connection stands would never let the loop go on.
         if self._connecting is None or self._connecting.done():
             self._connecting = asyncio.get_running_loop().create_task(self._connect())
             self._connecting.add_done_callback(self._connected)
@@ -180,8 +180,8 @@ class PeerClient(LinkOwner):
     def submit(self, kind: int, *parts: BodyPiece, timeout_s: float) -> asyncio.Future[Frame]:
         """Send a request now and return the future of its answer, without waiting for anything.
 
-        The future gives the answering frame or raises, as `request` does. Cancelling it only stops waiting. Raises
-        what `send` does.
+        The future gives the answering frame or raises, as `request` does. Cancelling it only stops waiting.
+        Raises what `send` does.
         """
         reply = Reply(asyncio.get_running_loop())
         self.send(kind, *parts, timeout_s=timeout_s, waiter=reply)
@@ -211,8 +211,8 @@ class PeerClient(LinkOwner):
         Waits while too much is in flight, in the order of the calls.
 
         Raises:
-            UnavailableError: the peer can't be reached, the connection broke, or time ran out. Unless connecting
-                failed, the request may have been executed.
+            UnavailableError: the peer can't be reached, the connection broke, or time ran out. Unless
+                connecting failed, the request may have been executed.
             TallymarkError: what the peer answered.
         """
         loop = asyncio.get_running_loop()

@@ -1,8 +1,8 @@
 """`PeerPool`: connections to all peers of one kind, by address.
 
-The pool owns one `PeerClient` per address and keeps all of them connected in the background, so a request that fails over to
-another peer finds an open connection. The pool's owner sets the addresses and sends the requests. Connections to any other
-address are closed.
+The pool owns one `PeerClient` per address and keeps all of them connected in the background, so a request
+that fails over to another peer finds an open connection. The pool's owner sets the addresses and sends the
+requests. Connections to any other address are closed.
 """
 
 from __future__ import annotations

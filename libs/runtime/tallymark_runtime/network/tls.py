@@ -37,7 +37,8 @@ class CertificateFiles:
             context.load_cert_chain(self._certificate, self._key or None, password=_no_password)
         except (OSError, ValueError) as error:
             raise InvalidRequestError(
-                f"the certificate {self._certificate} with the key {self._key or self._certificate} can't be used: {_reason(error)}"
+                f"the certificate {self._certificate} with the key {self._key or self._certificate} can't be "
+                f"used: {_reason(error)}"
             ) from None
         self._contexts.append(context)
         return context
@@ -48,7 +49,8 @@ class CertificateFiles:
         if changed == self._seen:
             return
         try:
-            # A context that is given a key of another certificate serves nobody any more, so another context is tried first.
+            # A context that is given a key of another certificate serves nobody any more, so another context
+            # is tried first.
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(
                 self._certificate, self._key or None, password=_no_password
             )
@@ -89,7 +91,8 @@ def server_context(authority: str = "", *, asks: bool = False) -> ssl.SSLContext
 def node_context(authority: str) -> ssl.SSLContext:
     """Return a context for connections to other nodes: their certificates are of the cluster's authority.
 
-    The authority signs for nodes alone. Nodes are reached by changing names and addresses, so host names aren't compared.
+    The authority signs for nodes alone. Nodes are reached by changing names and addresses, so host names
+    aren't compared.
 
     Raises:
         InvalidRequestError: the authority's file can't be read.

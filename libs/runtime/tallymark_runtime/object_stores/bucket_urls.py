@@ -9,8 +9,9 @@
     abfs://account[:key]@container/folder
     abfs://account[:key]@host:port/container/folder?enable_tls=false                other services, emulators
 
-The forms and options match those of `pyarrow.fs`. If a URL has no credentials, the client and `credentials` search the same
-locations as the provider's own tools. If a URL has no endpoint, the endpoint comes from the environment.
+The forms and options match those of `pyarrow.fs`. If a URL has no credentials, the client and `credentials`
+search the same locations as the provider's own tools. If a URL has no endpoint, the endpoint comes from the
+environment.
 """
 
 from __future__ import annotations
@@ -179,7 +180,10 @@ def _region(bucket: str) -> str:
 
 
 def _certificates(options: dict[str, str]) -> bytes:
-    """Read the authorities' certificates that the options name. Raises OSError; ValueError for a folder without any."""
+    """Read the authorities' certificates that the options name.
+
+    Raises OSError; ValueError for a folder without any.
+    """
     files = [Path(options["tls_ca_file_path"])] if "tls_ca_file_path" in options else []
     if "tls_ca_dir_path" in options:
         folder = Path(options["tls_ca_dir_path"])
@@ -191,7 +195,10 @@ def _certificates(options: dict[str, str]) -> bytes:
 
 
 def _make_bucket(url: str, bucket: str) -> None:
-    """Make a bucket, which `obstore` can't. After a failure the first use of the bucket gives a clearer error."""
+    """Make a bucket, which `obstore` can't.
+
+    After a failure the first use of the bucket gives a clearer error.
+    """
     from pyarrow import fs
 
     with contextlib.suppress(OSError):

@@ -1,11 +1,13 @@
 """Stores objects in a bucket: Amazon S3 and compatible services, Google Cloud Storage, or Azure Blob Storage.
 
-`BucketTarget` implements the `targets.Target` port on an `obstore` client, which `bucket_urls` builds from a URL. Objects appear
-atomically: a small object is sent in one request, and a larger object as a multipart upload. An upload that fails or is abandoned
-by its writer is aborted, because services charge for the parts of incomplete uploads. A process that is killed during an upload
-leaves its parts behind, and only a lifecycle rule on the bucket removes them.
+`BucketTarget` implements the `targets.Target` port on an `obstore` client, which `bucket_urls` builds from a
+URL. Objects appear atomically: a small object is sent in one request, and a larger object as a multipart
+upload. An upload that fails or is abandoned by its writer is aborted, because services charge for the parts
+of incomplete uploads. A process that is killed during an upload leaves its parts behind, and only a lifecycle
+rule on the bucket removes them.
 
-A target writes only its objects and `MARKER`, all under the prefix that the URL names. It creates no objects for folders.
+A target writes only its objects and `MARKER`, all under the prefix that the URL names. It creates no objects
+for folders.
 """
 
 from __future__ import annotations
@@ -97,13 +99,15 @@ class BucketTarget:
     def add(self, name: str, data: bytes) -> bool:
         """Write an object, unless the name is taken.
 
-        A conditional write has the service decide who gets the name. Where the service knows none, writers claim the name.
+        A conditional write has the service decide who gets the name. Where the service knows none, writers
+        claim the name.
         """
         if self._heeds_conditions is None:
             self._heeds_conditions = self._try_conditions()
             if not self._heeds_conditions:
                 self._tell(
-                    "the object store doesn't support conditional writes, so names are claimed with separate marker objects"
+                    "the object store doesn't support conditional writes, so names are claimed with separate "
+                    "marker objects"
                 )
         return self._create(name, data) if self._heeds_conditions else self._claim(name, data)
 
@@ -132,8 +136,8 @@ class BucketTarget:
     def _claim(self, name: str, data: bytes) -> bool:
         """Write an object, unless there is one, or another writer has a claim to the name.
 
-        A writer leaves its claim before it looks for other claims. So of two writers at least one sees the other's claim,
-        and leaves the name alone. Both may do so.
+        A writer leaves its claim before it looks for other claims. So of two writers at least one sees the
+        other's claim, and leaves the name alone. Both may do so.
         """
         claim = f"{name}.{secret_bytes(8).hex()}{_CLAIM}"
         with _reached(self._store):
@@ -150,7 +154,10 @@ class BucketTarget:
                 self.delete(claim)
 
     def read(self, name: str) -> Iterator[bytes]:
-        """Return an object's bytes, piece by piece. After a broken connection the next one goes on from there."""
+        """Return an object's bytes, piece by piece.
+
+        After a broken connection the next one goes on from there.
+        """
         with _reached(self._store):
             pieces = iter(self._store.get(name).stream(min_chunk_size=READ_BYTES))
         while True:

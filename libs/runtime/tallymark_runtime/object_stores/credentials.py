@@ -1,8 +1,9 @@
 """Finds credentials for bucket URLs that contain none, and returns them as `obstore` client settings.
 
-The client finds most credentials itself. This module adds those that `obstore` doesn't support: AWS profiles, Google's workload
-identity federation, Azure certificates and the Azure CLI login. Each library is imported only if its credentials are present.
-No function here contacts Google or Azure: the client does that on its first request.
+The client finds most credentials itself. This module adds those that `obstore` doesn't support: AWS profiles,
+Google's workload identity federation, Azure certificates and the Azure CLI login. Each library is imported
+only if its credentials are present. No function here contacts Google or Azure: the client does that on its
+first request.
 """
 
 from __future__ import annotations
@@ -101,7 +102,8 @@ def azure_login() -> dict[str, Any]:
     """
     profile = Path(os.environ.get("AZURE_CONFIG_DIR") or _home() / ".azure") / "azureProfile.json"
     try:
-        # The command line begins the file with a byte order mark, and leaves it without subscriptions at a logout.
+        # The command line begins the file with a byte order mark, and leaves it without subscriptions at a
+        # logout.
         has_login = bool(json.loads(profile.read_text("utf-8-sig"))["subscriptions"])
     except (OSError, ValueError, LookupError, TypeError):
         return {}

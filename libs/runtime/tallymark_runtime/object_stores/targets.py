@@ -1,9 +1,10 @@
-"""The `Target` port for backups and archives, with implementations for folders, memory and HDFS. `buckets` implements it for buckets.
+"""The `Target` port for backups and archives, with implementations for folders, memory and HDFS.
 
-A target holds named, immutable objects. Every visible object is complete: in a folder, an object is written under a temporary
-name, synced and renamed, and a bucket shows an object only once the service has all of it. Each writer uses its own temporary
-name, so several writers may write the same object concurrently. If a writer dies, its temporary file stays in the folder until
-another writer removes it, at least an hour later.
+`buckets` implements it for buckets. A target holds named, immutable objects. Every visible object is
+complete: in a folder, an object is written under a temporary name, synced and renamed, and a bucket shows an
+object only once the service has all of it. Each writer uses its own temporary name, so several writers may
+write the same object concurrently. If a writer dies, its temporary file stays in the folder until another
+writer removes it, at least an hour later.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ class Writer(Protocol):
 
 
 class Target(Protocol):
-    """Objects by name; a name has folders, separated by slashes. All calls may wait for a disk or a network."""
+    """Objects by name; a name has folders, separated by slashes.
+
+    All calls may wait for a disk or a network.
+    """
 
     def size(self, name: str) -> int | None:
         """Return the size of an object; None where there is none."""
@@ -201,8 +205,8 @@ class MemoryTarget:
 
     Args:
         room_bytes: of all objects; the service refuses further bytes, also in the midst of an object.
-        shows_early: an object is visible, and empty, from the start of its upload, as with some clients of Azure. A writer that
-            dies leaves an empty object. `add` shows no object early.
+        shows_early: an object is visible, and empty, from the start of its upload, as with some clients of
+            Azure. A writer that dies leaves an empty object. `add` shows no object early.
 
     Attributes:
         objects: by name; tests may change them.
@@ -280,7 +284,9 @@ class _MemoryWriter:
 
 
 class ArrowTarget:
-    """A file system that only `pyarrow.fs` reaches: `hdfs://` and `viewfs://`. It can rename, as a folder can.
+    """A file system that only `pyarrow.fs` reaches: `hdfs://` and `viewfs://`.
+
+    It can rename, as a folder can.
 
     Args:
         url: of the place.
@@ -318,7 +324,8 @@ class ArrowTarget:
     def add(self, name: str, data: bytes) -> bool:
         """Write an object, unless the name is taken.
 
-        HDFS renames no file to a name that is taken: of two callers in the same moment the later one gets an OSError.
+        HDFS renames no file to a name that is taken: of two callers in the same moment the later one gets an
+        OSError.
         """
         if self.size(name) is not None:
             return False

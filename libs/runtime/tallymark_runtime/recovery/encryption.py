@@ -1,8 +1,8 @@
 """Encrypts the secrets of webhooks, senders and customer tokens in a backup and in a store's copy.
 
-The coordinator has to store these secrets in plain text. More people can usually read a backup, so records that contain
-secrets are encrypted there with the cluster secret (the setting `cluster_secret_file`). The encryption is
-deterministic, so a later backup doesn't copy unchanged records again.
+The coordinator has to store these secrets in plain text. More people can usually read a backup, so records
+that contain secrets are encrypted there with the cluster secret (the setting `cluster_secret_file`). The
+encryption is deterministic, so a later backup doesn't copy unchanged records again.
 """
 
 from __future__ import annotations
@@ -109,7 +109,10 @@ def is_unreadable(item: KeyValue) -> bool:
 
 
 def without(items: list[KeyValue]) -> list[KeyValue]:
-    """Return the keys without webhooks, senders and secrets of customer tokens. The records of reported usage stay."""
+    """Return the keys without webhooks, senders and secrets of customer tokens.
+
+    The records of reported usage stay.
+    """
     gone = (_OF_WEBHOOKS, SENDERS, SENDER_STATES, SECRETS)
     return [item for item in items if not item.key.startswith(gone)]
 

@@ -1,7 +1,7 @@
 """Tracks on whose behalf a call runs, and writes the audit log entry when the call changes coordinator keys.
 
-The entry is written in the same transaction as the change. The audit log therefore contains every change, and no call that changed
-nothing.
+The entry is written in the same transaction as the change. The audit log therefore contains every change, and
+no call that changed nothing.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ class Actor(NamedTuple):
 
 
 def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
-    """Return whom a connection's calls are made for: its own key, or the key that a node names. Raises as `Access.grants`."""
+    """Return whom a connection's calls are made for: its own key, or the key that a node names.
+
+    Raises as `Access.grants`.
+    """
     hello, caller = connection.connection.hello, connection.caller
     if hello is not None and hello.acts_for and (access is None or access.is_open_to(caller)):
         if hello.acts_for == audit.OPERATION:

@@ -1,6 +1,7 @@
 """The server side of one connection: passes incoming frames to the handler, and writes the responses.
 
-`frame_server.FrameServer` creates a `ServerConnection` for each client, and holds the limits that all connections share.
+`frame_server.FrameServer` creates a `ServerConnection` for each client, and holds the limits that all
+connections share.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ def call_deadline(default: float | None = 0.0) -> float | None:
 
 @contextlib.contextmanager
 def with_deadline(seconds: float | None) -> Iterator[None]:
-    """Give a block of work that no caller waits for the deadline of a call. None: the present call's deadline stays."""
+    """Give a block of work that no caller waits for the deadline of a call.
+
+    None: the present call's deadline stays.
+    """
     token = None if seconds is None else _deadline.set(asyncio.get_running_loop().time() + seconds)
     try:
         yield
@@ -274,7 +278,10 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         return found
 
     def on_broken(self, error: RemoteProtocolError) -> None:
-        """Hand the connection over if it is of another protocol. Otherwise send the client the error, then close."""
+        """Hand the connection over if it is of another protocol.
+
+        Otherwise send the client the error, then close.
+        """
         first = self.connection.strange
         make = self._server.others.get(first[:FIRST_BYTES]) if first else None
         if make is None:
@@ -315,7 +322,10 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self.hold(PauseReason.SERVER)
 
     def _identify(self, access: Access) -> None:
-        """Count the connection for its caller. That changes when a key is revoked, or when keys become required."""
+        """Count the connection for its caller.
+
+        That changes when a key is revoked, or when keys become required.
+        """
         self.caller_id = access.caller_id(self.caller)
         if self._admitted is not None:
             self._admitted.is_new = False
@@ -450,7 +460,8 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         if self._server.access is not None and self.is_greeted:
             self._identify(self._server.access)
         if self._held:
-            # The silence of a connection that isn't read means nothing, unless the client reads nothing either.
+            # The silence of a connection that isn't read means nothing, unless the client reads nothing
+            # either.
             if self._held == PauseReason.WRITE and now - self.last_received > bounds.idle_timeout_s:
                 self.abort_transport()
             return
@@ -482,18 +493,24 @@ class FrameHandler(Protocol):
     def on_call_now(self, connection: ServerConnection, request_id: int, call: Call, deadline: float) -> bool:
         """Take a call at once, and return True; or return False, and `on_call` gets the call in a task of its own.
 
-        A task is a good part of a small call's cost. A handler that takes the call answers it once, now or later, or hands
-        it on with `connection.run_call`. `deadline` is when the caller gives up, on the loop's clock. A raised error is
-        the answer.
+        A task is a good part of a small call's cost. A handler that takes the call answers it once, now or
+        later, or hands it on with `connection.run_call`. `deadline` is when the caller gives up, on the
+        loop's clock. A raised error is the answer.
         """
         ...
 
     def answer_now(self, call: Call) -> Message | None:
-        """Answer a call that waits for nothing; None: `on_call` answers it. Roles of the same process may call this directly."""
+        """Answer a call that waits for nothing; None: `on_call` answers it.
+
+        Roles of the same process may call this directly.
+        """
         ...
 
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
-        """Answer a call; a raised error is sent as an ERROR. Cancelled when the caller gives up or is gone."""
+        """Answer a call; a raised error is sent as an ERROR.
+
+        Cancelled when the caller gives up or is gone.
+        """
         ...
 
     def on_replicate(self, connection: ServerConnection, frame: Frame) -> None:

@@ -1,16 +1,19 @@
 """The server side of the frame protocol: `FrameServer`, its limits, and the base class of request handlers.
 
-The server owns listening sockets, handshakes, call dispatch, backpressure and graceful shutdown. A handler executes the requests.
-It receives INGEST and APPEND frames synchronously, with all frames from one read in one call, so that it can batch them. A CALL
-runs as a task; the server limits these tasks, times them out and sends their responses. Handlers respond with
-`ServerConnection.respond`, and all responses of one event loop iteration go out in one write.
+The server owns listening sockets, handshakes, call dispatch, backpressure and graceful shutdown. A handler
+executes the requests. It receives INGEST and APPEND frames synchronously, with all frames from one read in
+one call, so that it can batch them. A CALL runs as a task; the server limits these tasks, times them out and
+sends their responses. Handlers respond with `ServerConnection.respond`, and all responses of one event loop
+iteration go out in one write.
 
 The limits, and what happens at each:
 
 - connections, incomplete frames and unread responses: `admission` evicts a connection, with OVERLOADED;
 - calls in flight, per connection, per caller and in total: an additional call fails with OVERLOADED;
-- INGEST and APPEND requests: the handler limits them, and pauses one connection, one caller or the whole server;
-- responses that a client doesn't read: reading pauses while they accumulate, and the connection is closed above a limit;
+- INGEST and APPEND requests: the handler limits them, and pauses one connection, one caller or the whole
+  server;
+- responses that a client doesn't read: reading pauses while they accumulate, and the connection is closed
+  above a limit;
 - idle time: limited during the handshake, within a frame, and between requests.
 
 The client side is `network.peer.PeerClient`.
@@ -81,7 +84,8 @@ class HandlerBase:
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
         """Refuse the call."""
         raise UnavailableError(
-            f"{connection.server_name()} doesn't answer calls of type {type(call).__name__}; clients talk to gateways",
+            f"{connection.server_name()} doesn't answer calls of type {type(call).__name__}; clients talk to "
+            "gateways",
             code=ErrorCode.INVALID_ARGUMENT,
             retriable=False,
         )
@@ -101,7 +105,8 @@ class FrameServer:
         welcome: makes the answer to a HELLO; the connection agrees on version and features.
         limits: the bounds.
         guard: what the server asks of its callers.
-        others: by their first four bytes, the makers of connections of other protocols; see `other_connection`.
+        others: by their first four bytes, the makers of connections of other protocols; see
+            `other_connection`.
 
     Attributes:
         addresses: "host:port" of every listening socket, once started.
@@ -172,7 +177,10 @@ class FrameServer:
         return bound
 
     def pause(self) -> None:
-        """Read from no connection until `resume`. New connections complete their handshake, and are not read after it."""
+        """Read from no connection until `resume`.
+
+        New connections complete their handshake, and are not read after it.
+        """
         self.is_paused = True
         for connection in self._connections.values():
             if connection.is_greeted:

@@ -25,7 +25,10 @@ _ANSWER: Final = (
 
 
 class HttpGuide(OtherConnection):
-    """The connection of an HTTP client. The client closes it after the answer; otherwise the server does when it is idle."""
+    """The connection of an HTTP client.
+
+    The client closes it after the answer; otherwise the server does when it is idle.
+    """
 
     _has_answered = False
 

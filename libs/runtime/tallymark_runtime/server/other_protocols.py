@@ -1,9 +1,10 @@
 """Serves connections of other protocols on a frame server's port.
 
-A client's first four bytes identify its protocol. A native client starts with the length of a HELLO, which is small. The server
-is given a mapping from the first bytes of other protocols to connection factories. The new connection takes over, with all bytes
-received so far. The server's rules apply as they do to native connections: the limits on connections, incomplete requests, unread
-responses and idle time, as well as pauses and graceful shutdown.
+A client's first four bytes identify its protocol. A native client starts with the length of a HELLO, which is
+small. The server is given a mapping from the first bytes of other protocols to connection factories. The new
+connection takes over, with all bytes received so far. The server's rules apply as they do to native
+connections: the limits on connections, incomplete requests, unread responses and idle time, as well as pauses
+and graceful shutdown.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ FIRST_BYTES: Final = 4  # by which protocols are told apart
 
 
 class OtherConnection(ServedEndpoint):
-    """A client's connection of another protocol. A subclass takes its bytes, and counts its requests in `in_flight`.
+    """A client's connection of another protocol.
+
+    A subclass takes its bytes, and counts its requests in `in_flight`.
 
     Attributes:
         is_leaving: whether the server stops: further requests must have no effect.
@@ -104,7 +107,10 @@ class OtherConnection(ServedEndpoint):
             self.close_transport()
 
     def go_away(self) -> None:
-        """Let further requests have no effect. The server closes the connection once the others are answered."""
+        """Let further requests have no effect.
+
+        The server closes the connection once the others are answered.
+        """
         self.is_leaving = True
 
 

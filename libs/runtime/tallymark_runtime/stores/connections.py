@@ -1,8 +1,8 @@
 """`StoreConnections`: keeps connections to the cluster's stores, and tracks which store leads each partition.
 
-Every store has a connection, even if it leads no partition, so a request can go to a partition's new leader immediately. Leaders and
-stores are watched in the coordinator. If a store's response shows that the cached leader is stale, the coordinator is queried, at
-most once every CATCH_UP_S.
+Every store has a connection, even if it leads no partition, so a request can go to a partition's new leader
+immediately. Leaders and stores are watched in the coordinator. If a store's response shows that the cached
+leader is stale, the coordinator is queried, at most once every CATCH_UP_S.
 """
 
 from __future__ import annotations

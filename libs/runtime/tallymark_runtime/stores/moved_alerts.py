@@ -1,7 +1,8 @@
 """Resolves the account names in alerts that were raised before a move.
 
-Such an alert stays in the heir of its partition (the successor with the same number), so that alert positions remain valid. The
-account's name moves with the account, so that forgetting the name or erasing the account finds it.
+Such an alert stays in the heir of its partition (the successor with the same number), so that alert positions
+remain valid. The account's name moves with the account, so that forgetting the name or erasing the account
+finds it.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
 """Routes requests to stores, and retries them.
 
-A request for a partition goes to its leader. With `Consistency.STALE` it may go to any replica, preferably a follower, to take load
-off the leader.
+A request for a partition goes to its leader. With `Consistency.STALE` it may go to any replica, preferably a
+follower, to take load off the leader.
 
-Reads are idempotent, so transient failures are retried until the caller's deadline: the leader was lost, was replaced during the
-request, or responded that it isn't the leader. A retry waits until the partition has a new leader or the leader is reconnected, but
-no longer than an increasing backoff.
+Reads are idempotent, so transient failures are retried until the caller's deadline: the leader was lost, was
+replaced during the request, or responded that it isn't the leader. A retry waits until the partition has a
+new leader or the leader is reconnected, but no longer than an increasing backoff.
 
-An alert tail, which calls leaders directly, shares the connections and the leader notifications: `call`, `doubt`, `on_news`.
+An alert tail, which calls leaders directly, shares the connections and the leader notifications: `call`,
+`doubt`, `on_news`.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ RETRY_MAX_S: Final = 0.5
 STALE_ATTEMPT_S: Final = 2.0  # for one copy to answer before the next is asked
 MARGIN_S = 0.25  # an answer leaves this long before its caller gives up, or ...
 MARGIN_SHARE = 0.1  # ... this share of the caller's time, if that is less
-# Codes of errors after which the question is asked again although they aren't retriable. With True, for stale reads:
-# another copy may be undamaged.
+# Codes of errors after which the question is asked again although they aren't retriable. With True, for stale
+# reads: another copy may be undamaged.
 _MAY_PASS: Final = {
     False: frozenset({ErrorCode.CLOSED}),
     True: frozenset({ErrorCode.CLOSED, ErrorCode.PARTITION_DAMAGED}),
@@ -60,7 +61,10 @@ def less_margin(left_s: float) -> float:
 
 
 class DirectQuestion:
-    """A request to a leader whose response goes to a callback. Like a future, it has methods that end it early."""
+    """A request to a leader whose response goes to a callback.
+
+    Like a future, it has methods that end it early.
+    """
 
     __slots__ = ("_end", "_is_done", "_on_answer", "_on_failure")
 
@@ -101,7 +105,10 @@ class DirectQuestion:
 
 
 class Asking:
-    """Sends requests to stores; see the module docstring. Use it on one event loop, and close it when done."""
+    """Sends requests to stores; see the module docstring.
+
+    Use it on one event loop, and close it when done.
+    """
 
     def __init__(
         self,
@@ -121,7 +128,8 @@ class Asking:
         )
         self.leaders = self._stores.leaders
         self._assignments = AssignmentCatalog(coordinator)
-        # By partition: questions under way to its leader, with the leader's address; and retries that wait for news.
+        # By partition: questions under way to its leader, with the leader's address; and retries that wait
+        # for news.
         self._out: dict[int, dict[asyncio.Future[Any] | DirectQuestion, str]] = {}
         self._waiting: dict[int, dict[asyncio.Future[None], None]] = {}
         self._turn = 0  # chooses the copy that the next stale read asks first
@@ -208,7 +216,8 @@ class Asking:
     ) -> bool:
         """Ask a partition's leader once, without waiting; return False where the leader can't be asked now.
 
-        `on_answer` is called later with the answer's bytes; or `on_failure` is called, and the caller is to use `ask`.
+        `on_answer` is called later with the answer's bytes; or `on_failure` is called, and the caller is to
+        use `ask`.
         """
         if question.consistency is Consistency.STALE:
             return False

@@ -1,10 +1,11 @@
 """The clock port: wall time for timestamps, and boot time for deadlines.
 
-This is the only module in the project that reads a clock. `RealClock` reads the system clocks, `SteadyClock` protects servers
-from wall clock jumps, `TestClock` is the clock that users' tests move, and `ManualClock` is a fake that advances only on request.
+This is the only module in the project that reads a clock. `RealClock` reads the system clocks, `SteadyClock`
+protects servers from wall clock jumps, `TestClock` is the clock that users' tests move, and `ManualClock` is
+a fake that advances only on request.
 
-Lease deadlines use boot time, which keeps running while the machine is suspended. With the event loop's clock, a resumed machine
-would trust a lease that expired long ago.
+Lease deadlines use boot time, which keeps running while the machine is suspended. With the event loop's
+clock, a resumed machine would trust a lease that expired long ago.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ class Clock(Protocol):
 
 
 class RealClock:
-    """The machine's clocks. Servers read them several times for each message, so no function of Python lies in between."""
+    """The machine's clocks.
+
+    Servers read them several times for each message, so no function of Python lies in between.
+    """
 
     __slots__ = ()
 
@@ -40,10 +44,10 @@ class RealClock:
 class SteadyClock:
     """Wall time that does not jump, for the servers' append times and windows.
 
-    This clock follows the wall clock as long as that keeps step with boot time, slewing included. Once the two part
-    by more than `STEP_NS`, somebody has set the wall clock, perhaps by mistake. This clock then goes on from where it was,
-    at the pace of boot time, until the wall clock comes back or the process is started again. Log time never
-    decreases, so a false hour, once stamped, could not be taken back.
+    This clock follows the wall clock as long as that keeps step with boot time, slewing included. Once the
+    two part by more than `STEP_NS`, somebody has set the wall clock, perhaps by mistake. This clock then goes
+    on from where it was, at the pace of boot time, until the wall clock comes back or the process is started
+    again. Log time never decreases, so a false hour, once stamped, could not be taken back.
 
     Args:
         clock: the machine's clocks.
@@ -68,7 +72,8 @@ class SteadyClock:
         parted = abs(wall_ns - expected_ns) > self.STEP_NS
         if parted and not self._parted:
             self._report(
-                f"the machine's clock jumped by {(wall_ns - expected_ns) / 1e9:+.1f} s; the jump is ignored until "
+                f"the machine's clock jumped by {(wall_ns - expected_ns) / 1e9:+.1f} s; the jump is ignored "
+                "until "
                 f"the clock is set back or the process restarts"
             )
         self._parted = parted

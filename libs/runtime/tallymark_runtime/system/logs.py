@@ -1,7 +1,8 @@
 """Structured logging on top of Python's `logging`, with one line per record.
 
-This module owns the line formats and how lines are written. Other modules log as usual, `_log.warning("no lease",
-extra={"partition": 3})`, and each entry of `extra` becomes a field. The format is JSON (always one line of ASCII)::
+This module owns the line formats and how lines are written. Other modules log as usual,
+`_log.warning("no lease", extra={"partition": 3})`, and each entry of `extra` becomes a field. The format is
+JSON (always one line of ASCII)::
 
     {"time": "2026-03-01T12:00:00.123456Z", "level": "warning", "logger": "tallymark_store.node",
      "message": "no lease", "node": "store-1", "role": "store", "partition": 3}
@@ -10,9 +11,9 @@ or logfmt, if standard error is a terminal::
 
     12:00:00.123 WARNING no lease  partition=3 logger=tallymark_store.node
 
-The calling thread formats a line, and a dedicated thread writes it: a paused terminal or a full pipe must not block a server's
-event loop, which would cost the server its leases. The queue of lines is bounded. When it is full, new lines are dropped, and a
-later line reports how many.
+The calling thread formats a line, and a dedicated thread writes it: a paused terminal or a full pipe must not
+block a server's event loop, which would cost the server its leases. The queue of lines is bounded. When it is
+full, new lines are dropped, and a later line reports how many.
 
 `leadership_changed` logs each change of leadership as one line with the node, the epoch and the reason.
 """
@@ -90,7 +91,10 @@ class LogfmtFormatter(logging.Formatter):
 
 
 def message_of(record: logging.LogRecord) -> str:
-    """Return a record's message, cut to its bound. A message whose arguments don't fit is followed by them."""
+    """Return a record's message, cut to its bound.
+
+    A message whose arguments don't fit is followed by them.
+    """
     try:
         message = record.getMessage()
     except Exception:  # a wrong log call must not lose its message
@@ -254,7 +258,8 @@ def leadership_changed(
     Args:
         logger: the caller's.
         partition: the partition.
-        change: "gained": this node leads and serves; "lost": it did, and stopped; "failed": it tried and gave up.
+        change: "gained": this node leads and serves; "lost": it did, and stopped; "failed": it tried and gave
+            up.
         epoch: of the leadership that began, ended or was tried.
         reason: the cause, in words, with the new leader if there is one.
         fields: further fields, such as offsets or the new leader.

@@ -31,8 +31,8 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:
     """Run `main(stop)` to its end on a loop of its own and return what it returns.
 
-    The first SIGTERM or SIGINT sets `stop`: `main` then finishes its work under way and returns. A second signal cancels
-    `main`, which raises `asyncio.CancelledError`.
+    The first SIGTERM or SIGINT sets `stop`: `main` then finishes its work under way and returns. A second
+    signal cancels `main`, which raises `asyncio.CancelledError`.
     """
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_with_signals(main))
@@ -62,7 +62,10 @@ def share(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 
 
 async def poll_until(is_done: Callable[[], bool]) -> None:
-    """Wait until a condition holds. For a test clock, which waits for background work that signals nobody; the caller bounds the time."""
+    """Wait until a condition holds.
+
+    For a test clock, which waits for background work that signals nobody; the caller bounds the time.
+    """
     while not is_done():  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
 

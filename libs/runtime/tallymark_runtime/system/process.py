@@ -4,17 +4,18 @@
 
 Each of these settings removes a measured cost:
 
-- Threads hand over the GIL at the switch interval, 5 ms by default. The log's thread needs the GIL for a few microseconds
-  after each sync, and receipts wait for that.
-- glibc returns large freed blocks to the operating system, and every column array is such a block, so the next batch takes
-  a page fault for each new page. If the blocks are kept, splitting a batch takes a third of the time.
-- Each connection uses a file descriptor, so a server would reach the usual soft limit of 1,024. `tune` raises the soft limit
-  to the hard limit.
-- Each full garbage collection scans every object of the compiler and of all modules, which takes tens of milliseconds. These
-  objects live as long as the server, so `settle` excludes them from collection.
+- Threads hand over the GIL at the switch interval, 5 ms by default. The log's thread needs the GIL for a few
+  microseconds after each sync, and receipts wait for that.
+- glibc returns large freed blocks to the operating system, and every column array is such a block, so the
+  next batch takes a page fault for each new page. If the blocks are kept, splitting a batch takes a third of
+  the time.
+- Each connection uses a file descriptor, so a server would reach the usual soft limit of 1,024. `tune` raises
+  the soft limit to the hard limit.
+- Each full garbage collection scans every object of the compiler and of all modules, which takes tens of
+  milliseconds. These objects live as long as the server, so `settle` excludes them from collection.
 
-One more setting is for diagnosis: a process that is killed by a signal such as SIGSEGV or SIGBUS (a bug in a compiled library,
-a disk failure under a mapped file) prints each thread's stack to standard error.
+One more setting is for diagnosis: a process that is killed by a signal such as SIGSEGV or SIGBUS (a bug in a
+compiled library, a disk failure under a mapped file) prints each thread's stack to standard error.
 """
 
 from __future__ import annotations

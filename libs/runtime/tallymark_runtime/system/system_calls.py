@@ -1,7 +1,8 @@
 """The servers' calls that only Linux has, or only some builds of Python, each with a portable way beside it.
 
-The portable way gives the same durability, and may be slower. Whatever runs for each message is chosen once, at import.
-`tallymark_framing.system_calls` has the calls that the SDK needs, too. No other module asks what system it runs on.
+The portable way gives the same durability, and may be slower. Whatever runs for each message is chosen once,
+at import. `tallymark_framing.system_calls` has the calls that the SDK needs, too. No other module asks what
+system it runs on.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ def _read_copied(descriptor: int, buffers: Sequence[Any], position: int) -> int:
 
 _HAS_VECTORS: Final = IS_LINUX and hasattr(os, "pwritev") and hasattr(os, "preadv")
 write_at: Final[Callable[[int, Sequence[Any], int, int], int]] = os.pwritev if _HAS_VECTORS else _write_joined
-"""Takes a descriptor, buffers of bytes, a position, and 0 or `SYNCED_WRITE`. Returns how many bytes it wrote."""
+"""Takes a descriptor, buffers of bytes, a position, and 0 or `SYNCED_WRITE`.
+
+Returns how many bytes it wrote.
+"""
 read_at: Final[Callable[[int, Sequence[Any], int], int]] = os.preadv if _HAS_VECTORS else _read_copied
 """Takes a descriptor, a list of one buffer of bytes, and a position. Returns how many bytes it read."""
 
@@ -81,8 +85,8 @@ sync_data: Final[Callable[[int], None]] = (
 def has_name(descriptor: int) -> bool:
     """Return whether an open file is in some folder.
 
-    `os.fstat` reads a file's times, too. Since Linux 6.13 the next write then notes new times, and its sync takes 70 µs longer: half
-    as long again. `statx` reads what it is asked for.
+    `os.fstat` reads a file's times, too. Since Linux 6.13 the next write then notes new times, and its sync
+    takes 70 µs longer: half as long again. `statx` reads what it is asked for.
 
     Raises:
         OSError: the operating system doesn't tell it.
@@ -95,7 +99,10 @@ def has_name(descriptor: int) -> bool:
 
 
 def may_have_writer(descriptor: int) -> bool:
-    """Return whether some process may have a file open for writing. False where the system has no way to tell."""
+    """Return whether some process may have a file open for writing.
+
+    False where the system has no way to tell.
+    """
     if not IS_LINUX:
         return _lsof_finds_writer(descriptor)
     try:
@@ -105,7 +112,8 @@ def may_have_writer(descriptor: int) -> bool:
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except OSError as error:
-        # EACCES: the file belongs to another user, who may be writing to it. Other errors: such files have no leases.
+        # EACCES: the file belongs to another user, who may be writing to it. Other errors: such files have no
+        # leases.
         return error.errno in {errno.EAGAIN, errno.EACCES}
     return False
 
@@ -151,8 +159,8 @@ def process_facts(name: str) -> str:
 
 # ---------------------------------------------------------------- memory
 
-# Linux would count the whole range against its memory. `mmap` names the flag only since Python 3.13, and the number means
-# something else on macOS.
+# Linux would count the whole range against its memory. `mmap` names the flag only since Python 3.13, and the
+# number means something else on macOS.
 _MAP_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000) if IS_LINUX else 0
 _M_TRIM_THRESHOLD: Final = -1  # of glibc's malloc.h
 _M_TOP_PAD: Final = -2
@@ -172,7 +180,10 @@ def reserve(length: int) -> mmap.mmap:
 
 
 def advise(mapping: mmap.mmap, advice: int | None, start: int, length: int) -> bool:
-    """Give the kernel a hint about a range, on which no result may depend. Return whether the kernel took it."""
+    """Give the kernel a hint about a range, on which no result may depend.
+
+    Return whether the kernel took it.
+    """
     if advice is None:
         return False
     try:
@@ -228,7 +239,10 @@ def keep_freed_memory(kept_bytes: int, *, pad_bytes: int) -> None:
 
 
 def release_memory() -> None:
-    """Give back the freed memory that `keep_freed_memory` keeps, after work that took much. The next batches pay for fresh pages."""
+    """Give back the freed memory that `keep_freed_memory` keeps, after work that took much.
+
+    The next batches pay for fresh pages.
+    """
     if (trim := getattr(_libc, "malloc_trim", None)) is not None:
         trim(0)
 
@@ -248,7 +262,8 @@ _MEMORY_CHECK_SECONDS: Final = 0.02
 CAN_FORK_WORKERS: Final = IS_LINUX
 """Whether a process may go on after a fork without `exec`, and be sent sockets that the sender closes at once.
 
-On macOS the system's libraries may crash in such a child (CPython's issue 77906), and such a socket may arrive closed.
+On macOS the system's libraries may crash in such a child (CPython's issue 77906), and such a socket may
+arrive closed.
 """
 
 
@@ -266,7 +281,10 @@ def open_scheduler_figures() -> int | None:
 
 
 def allow_most_open_files() -> None:
-    """Raise the limit of open files as far as the system allows. A shell's is 1,024 on Linux, and 256 on macOS."""
+    """Raise the limit of open files as far as the system allows.
+
+    A shell's is 1,024 on Linux, and 256 on macOS.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = max(soft, _OPEN_MAX) if hard == resource.RLIM_INFINITY else hard
     if soft != resource.RLIM_INFINITY:
@@ -285,7 +303,8 @@ def lower_limit(kind: int, wanted: int) -> int:
 def limit_memory(wanted_bytes: int) -> int:
     """Limit this process's memory, and return the limit.
 
-    On Linux an allocation beyond the limit fails. macOS refuses such a limit, so there a thread ends the process soon afterwards.
+    On Linux an allocation beyond the limit fails. macOS refuses such a limit, so there a thread ends the
+    process soon afterwards.
     """
     if IS_LINUX:
         return lower_limit(resource.RLIMIT_DATA, wanted_bytes)
@@ -303,7 +322,8 @@ def limit_memory(wanted_bytes: int) -> int:
 def end_with(pipe: int) -> None:
     """End this process when the other end of a pipe is closed.
 
-    Linux ends it whatever it does then. macOS ignores SIGIO by default, so there a thread ends it, once that thread has the GIL.
+    Linux ends it whatever it does then. macOS ignores SIGIO by default, so there a thread ends it, once that
+    thread has the GIL.
     """
     if not IS_LINUX:
         _exit_after(lambda: os.read(pipe, 1))

@@ -1,17 +1,18 @@
 """Senders: report each hour's usage exactly once, to Stripe's billing meters or to any HTTPS endpoint.
 
-`Senders` is one instance's part: it handles the calls about senders (`calls`), and runs some of the senders (`reporter`). A
-sender's report log (`report_log`, a metric) records what was reported, and arbitrates if two instances run the same sender.
-Senders therefore need no owner keys: a hash assigns each sender to one of the instances that may deliver to webhooks.
+`Senders` is one instance's part: it handles the calls about senders (`calls`), and runs some of the senders
+(`reporter`). A sender's report log (`report_log`, a metric) records what was reported, and arbitrates if two
+instances run the same sender. Senders therefore need no owner keys: a hash assigns each sender to one of the
+instances that may deliver to webhooks.
 
-A run scans all accounts (`survey`), and reports the usage that is due (`dispatch`). The sender also polls Stripe for reports
-that it rejected after accepting them (`rejections`), and for billing periods (`stripe_periods`), by which it lists the reports
-that are on no invoice (`invoice_checks`).
+A run scans all accounts (`survey`), and reports the usage that is due (`dispatch`). The sender also polls
+Stripe for reports that it rejected after accepting them (`rejections`), and for billing periods
+(`stripe_periods`), by which it lists the reports that are on no invoice (`invoice_checks`).
 
-Pure modules define the report log's rules, the time spans to scan (`spans`), the sending rate (`pace`), the status figures
-(`tally`), and the requests and responses of Stripe (`stripe`, `error_reports`, `subscriptions`) and of other endpoints
-(`cloudevents`). `usage` reads usage and the report log, `outlets` posts reports, and `records` defines the coordinator's
-records.
+Pure modules define the report log's rules, the time spans to scan (`spans`), the sending rate (`pace`), the
+status figures (`tally`), and the requests and responses of Stripe (`stripe`, `error_reports`,
+`subscriptions`) and of other endpoints (`cloudevents`). `usage` reads usage and the report log, `outlets`
+posts reports, and `records` defines the coordinator's records.
 """
 
 from __future__ import annotations
@@ -99,7 +100,8 @@ class Senders:
 
     Attributes:
         running: this instance's reporters, by sender.
-        reports: how many reports endpoints have taken in earlier runs of senders that were changed or have moved since.
+        reports: how many reports endpoints have taken in earlier runs of senders that were changed or have
+            moved since.
         failures: how many attempts have failed in those runs.
         run_failures: how many runs failed with an error.
     """
@@ -145,7 +147,10 @@ class Senders:
         self._main = asyncio.get_running_loop().create_task(self._run())
 
     async def finish(self) -> None:
-        """End all runs while the cluster still answers, so that few reports stay open. `close` does it, too."""
+        """End all runs while the cluster still answers, so that few reports stay open.
+
+        `close` does it, too.
+        """
         if self._main is not None:
             self._main.cancel()
             await asyncio.gather(self._main, return_exceptions=True)
@@ -159,7 +164,10 @@ class Senders:
         await self._customers.close()
 
     async def catch_up(self, *, is_first: bool) -> int:
-        """Run every sender now, on a cluster's only instance. Return when they should run again. Raises TallymarkError."""
+        """Run every sender now, on a cluster's only instance.
+
+        Return when they should run again. Raises TallymarkError.
+        """
         await self._senders.renew()
         await self._customers.renew()
         if not self._senders.found:
@@ -291,7 +299,10 @@ class Senders:
             await outlet.close()
 
     async def _follow(self, sender_id: str, reporter: Reporter) -> None:
-        """Follow what Stripe rejects later. A run with much to report takes long, and so does a search for rejected reports."""
+        """Follow what Stripe rejects later.
+
+        A run with much to report takes long, and so does a search for rejected reports.
+        """
         while True:
             try:
                 await reporter.follow()
@@ -313,7 +324,10 @@ class Senders:
     async def _write_state(
         self, sender_id: str, item: KeyValue, sender: Sender, reporter: Reporter, written: State
     ) -> State:
-        """Write how far a sender is behind, unless that is as `written` a short time ago. Return what the coordinator has."""
+        """Write how far a sender is behind, unless that is as `written` a short time ago.
+
+        Return what the coordinator has.
+        """
         tally = reporter.tally
         state = msgspec.structs.replace(
             tally.state(sender_id, sender.ledger_uid, owner=self._config.node_id),

@@ -9,11 +9,12 @@ Stripe bills a meter's usage for each period of a price, and accepts later repor
     the same without a line                  none
     an end without an invoice                none
 
-Whether a removed price gets a line depends on the billing mode, on a schedule, and on a `proration_behavior` that no event shows.
-The line itself tells: it is an invoice item, or on an invoice, that Stripe creates with the change.
+Whether a removed price gets a line depends on the billing mode, on a schedule, and on a `proration_behavior`
+that no event shows. The line itself tells: it is an invoice item, or on an invoice, that Stripe creates with
+the change.
 
-From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period, …/usage-based/manage-billing-setup and
-…/billing-mode/compare.
+From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period,
+…/usage-based/manage-billing-setup and …/billing-mode/compare.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 GRACE_NS: Final = HOUR_NS  # Stripe's default
 GRACE_NS_MAX: Final = 73 * HOUR_NS  # a later finalisation is that of a draft that was held
-# A report that was sent this shortly after a deadline counts as in time: Stripe has another clock, and whole seconds.
+# A report that was sent this shortly after a deadline counts as in time: Stripe has another clock, and whole
+# seconds.
 SKEW_NS: Final = 5 * SECOND_NS
 DROPPED: Final = -1  # the deadline of a period that Stripe doesn't bill
 _INVOICE_NS: Final = 600 * SECOND_NS  # after the end of a period, within which Stripe creates its invoice
@@ -58,7 +60,8 @@ class History:
 
     Attributes:
         subscription: as it was last shown.
-        has_events: whether the last state comes from an event, so that the invoices of that time are known too.
+        has_events: whether the last state comes from an event, so that the invoices of that time are known
+            too.
     """
 
     def __init__(self, subscription: Subscription) -> None:
@@ -123,7 +126,10 @@ class History:
         return [one for one in found if one.start_ns < one.end_ns]
 
     def _first_start(self, item: Item) -> int:
-        """Return from when on an item of the first known state bills. It may have been added to its period."""
+        """Return from when on an item of the first known state bills.
+
+        It may have been added to its period.
+        """
         is_backdated = self.subscription.is_backdated and item.period.start_ns == self.subscription.start_ns
         is_added = item.created_ns - item.period.start_ns > SKEW_NS and not is_backdated
         return item.created_ns if is_added else item.period.start_ns
@@ -194,7 +200,10 @@ def _restart_ns(before: Snapshot, after: Snapshot, item: Item) -> int:
 
 
 def _starts_after(before: Snapshot, after: Snapshot, starts: dict[str, int]) -> dict[str, int]:
-    """Return by price when the running period began, after a change. A price that is added to a period bills from then on."""
+    """Return by price when the running period began, after a change.
+
+    A price that is added to a period bills from then on.
+    """
     former = {item.price: item.period.start_ns for item in before.items}
     restarts = {_restart_ns(before, after, item) for item in before.items}
     found = {}

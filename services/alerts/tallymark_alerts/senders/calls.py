@@ -1,7 +1,9 @@
-"""Handles the calls about senders. Any instance can handle them: all the state is in the coordinator and the report logs.
+"""Handles the calls about senders.
 
-A sender's id is derived from what it reports and to which endpoint. A retried creation therefore finds the sender that the
-first call created, and a sender that is deleted and created again keeps its report log and reports nothing twice.
+Any instance can handle them: all the state is in the coordinator and the report logs. A sender's id is
+derived from what it reports and to which endpoint. A retried creation therefore finds the sender that the
+first call created, and a sender that is deleted and created again keeps its report log and reports nothing
+twice.
 """
 
 from __future__ import annotations
@@ -126,7 +128,8 @@ class SenderCalls:
         """Create a sender; or return the existing one, with the new secret, start and time of reports if they are others.
 
         Raises:
-            InvalidRequestError: an argument is invalid, the metric can't be reported, or there are too many senders.
+            InvalidRequestError: an argument is invalid, the metric can't be reported, or there are too many
+                senders.
             NotFoundError: there is no such metric.
             AlreadyExistsError: there is a sender to the same meter, for other accounts.
             UnavailableError: the cluster can't answer now.
@@ -149,7 +152,8 @@ class SenderCalls:
         cluster = await read_cluster(self._coordinator)
         if cluster.dedup_window_ns < _REMEMBERED_NS_MIN:
             raise InvalidRequestError(
-                "the cluster forgets event ids within a day (dedup_window_seconds), and a sender's report log relies on them"
+                "the cluster forgets event ids within a day (dedup_window_seconds), and a sender's report "
+                "log relies on them"
             )
         key = sender_key(sender_id)
         present = (await self._coordinator.range(SENDERS)).items
@@ -161,14 +165,16 @@ class SenderCalls:
         meter = url, call.secret, event_name
         every = [decode_value(Sender, other) for other in others]
         siblings = [one for one in every if (one.url, one.secret, one.event_name) == meter]
-        # A meter's price fits the numbers that the meter got before, from this sender's predecessor or from another sender.
+        # A meter's price fits the numbers that the meter got before, from this sender's predecessor or from
+        # another sender.
         earlier = await read_metric(self._coordinator, ledger_code(sender_id))
         sends_units = kind == "stripe" and call.in_units
         if kind == "stripe" and not sends_units:
             await self._check_no_unit_decimals(reported_metric(call.metric_code))
         if earlier is not None and is_in_units(earlier.schema) != sends_units:
             raise InvalidRequestError(
-                f"{event_name!r} has received {'stored integers' if sends_units else 'values in units'}, and its price fits those: "
+                f"{event_name!r} has received {'stored integers' if sends_units else 'values in units'}, and "
+                "its price fits those: "
                 f"{'omit' if sends_units else 'set'} in_units, or report to a meter with another event name"
             )
         for sibling in siblings if len(others) == len(present) else ():
@@ -208,7 +214,8 @@ class SenderCalls:
         known = decode_value(Sender, result.results[0][0])
         if known.account_ids != sender.account_ids:
             raise AlreadyExistsError(
-                f"the sender {sender_id} reports to the same address and meter: delete it first, or give the new one a name"
+                f"the sender {sender_id} reports to the same address and meter: delete it first, or give the "
+                "new one a name"
             )
         changes: dict[str, object] = {}
         if known.secret != sender.secret:
@@ -230,7 +237,8 @@ class SenderCalls:
         item = await self._coordinator.get(feature_key(MetricKind.OVERAGE.name_in(code)))
         if item is not None and (unit := feature_of(item).feature.unit) is not None and unit.decimals:
             raise InvalidRequestError(
-                f"a stored integer of {code!r} is a tiny fraction of 1 {unit.name}: set in_units, and price the meter for 1 {unit.name}"
+                f"a stored integer of {code!r} is a tiny fraction of 1 {unit.name}: set in_units, and price "
+                f"the meter for 1 {unit.name}"
             )
 
     def _start(self, start_ns: int, metric: MetricRecord) -> int:
@@ -241,7 +249,8 @@ class SenderCalls:
         start_ns = hour_of(start_ns or now_ns, metric.zone).start_ns
         if start_ns < oldest_reportable(now_ns, metric.zone):
             raise InvalidRequestError(
-                f"usage is reported up to {limits.SENDER_AGE_DAYS_MAX} days back, because Stripe accepts no older usage: "
+                f"usage is reported up to {limits.SENDER_AGE_DAYS_MAX} days back, because Stripe accepts no "
+                "older usage: "
                 "choose a later start"
             )
         return start_ns
@@ -332,7 +341,9 @@ class SenderCalls:
         raise _contended()
 
     async def settle(self, call: SenderSettle) -> SenderInfo:
-        """Record what a person has found out about a report. A missing one is made anew, also if the endpoint had taken it.
+        """Record what a person has found out about a report.
+
+        A missing one is made anew, also if the endpoint had taken it.
 
         Raises:
             NotFoundError: there is no such sender or report.
@@ -373,8 +384,10 @@ def _check_scale(other: Sender, scale: int, metric: MetricRecord) -> None:
     """Refuse to report in other units than another sender does to the same meter: a price fits one of them."""
     if other.scale != scale:
         raise InvalidRequestError(
-            f"{other.event_name!r} gets one unit of {other.metric_code!r} as {other.scale:,} from another sender, and would get one "
-            f"unit of {metric.schema.code!r} as {scale:,}: give this sender another event name, or delete the other one"
+            f"{other.event_name!r} gets one unit of {other.metric_code!r} as {other.scale:,} from another "
+            "sender, and would get one "
+            f"unit of {metric.schema.code!r} as {scale:,}: give this sender another event name, or delete "
+            "the other one"
         )
 
 
@@ -387,7 +400,8 @@ async def _make_ledger(
         await make_metric(client, schema)
     except InvalidRequestError as refused:
         raise InvalidRequestError(
-            f"the report log for {metric.schema.code!r} can't be made, or that of an earlier sender differs: {refused.message}"
+            f"the report log for {metric.schema.code!r} can't be made, or that of an earlier sender differs: "
+            f"{refused.message}"
         ) from refused
 
 
@@ -414,7 +428,8 @@ def _checked(call: SenderCreate) -> SenderKind:
         raise InvalidRequestError(f"a sender's kind is {' or '.join(KINDS)}, not {call.kind!r:.40}")
     if call.report_time and call.report_time not in REPORT_TIMES:
         raise InvalidRequestError(
-            f"the time of a sender's reports is the {' or the '.join(REPORT_TIMES)} of the hour, not {call.report_time!r:.40}"
+            f"the time of a sender's reports is the {' or the '.join(REPORT_TIMES)} of the hour, not "
+            f"{call.report_time!r:.40}"
         )
     if KINDS[kind].needs_secret and not call.secret:
         raise InvalidRequestError(f"a sender of the kind {kind} needs a secret key")
@@ -436,7 +451,8 @@ def _check_metric(metric: MetricRecord) -> None:
     schema = metric.schema
     if not schema.aggregation.adds_up and schema.time_unit is None:
         raise InvalidRequestError(
-            f"metric {schema.code!r} is a {schema.agg_type.name}: only COUNT, SUM and TIME_SUM metrics are reported"
+            f"metric {schema.code!r} is a {schema.agg_type.name}: only COUNT, SUM and TIME_SUM metrics are "
+            "reported"
         )
     if problem := retention_problem(metric):
         raise InvalidRequestError(problem)

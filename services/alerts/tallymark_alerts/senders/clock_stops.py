@@ -1,6 +1,7 @@
 """Says when a test clock has to stop for a sender's next run (ADR 46). Pure.
 
-A sender runs every minute, but few runs have anything to do. New events arrive before a move, so a run after their hour reports them.
+A sender runs every minute, but few runs have anything to do. New events arrive before a move, so a run after
+their hour reports them.
 """
 
 from __future__ import annotations

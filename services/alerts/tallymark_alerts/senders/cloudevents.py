@@ -1,7 +1,7 @@
 """Encodes reports as CloudEvents 1.0 for any HTTPS endpoint, and interprets the responses. Pure.
 
-A receiver identifies a report by `source` and `id`, and treats a retry as the same report. The value is a string in the
-metric's units, because many JSON parsers round large numbers.
+A receiver identifies a report by `source` and `id`, and treats a retry as the same report. The value is a
+string in the metric's units, because many JSON parsers round large numbers.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
     sender_customers/<number>   customers by account; see `shelf_of`
 
-These records are in the coordinator, whose capacity is small, so there are few of them and their number is limited.
+These records are in the coordinator, whose capacity is small, so there are few of them and their number is
+limited.
 """
 
 from __future__ import annotations
@@ -96,7 +97,8 @@ async def set_customers(coordinator: Coordinator, call: SenderCustomers) -> Cust
         return CustomersResult(len(known), known)
     if sum(map(bool, {**known, **call.customers}.values())) > limits.SENDER_CUSTOMERS_MAX:
         raise InvalidRequestError(
-            f"at most {limits.SENDER_CUSTOMERS_MAX} accounts have a stored customer: name others by their customers' ids"
+            f"at most {limits.SENDER_CUSTOMERS_MAX} accounts have a stored customer: name others by their "
+            "customers' ids"
         )
     for number, shelf in shelves.items():
         await _store(coordinator, number, shelf, call)

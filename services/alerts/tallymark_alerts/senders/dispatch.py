@@ -19,7 +19,8 @@ ATTEMPTS_MAX: Final = 5  # at a report in one run
 PATIENCE_NS: Final = 60 * 10**9  # a run ends rather than wait longer
 _TEST_PATIENCE_NS: Final = 10**9 // 2  # a test clock skips longer waits
 HOLD_NS: Final = 3_600 * 10**9  # for which a refused account isn't tried
-# For which an account isn't tried whose reports alone fail, by its failures in a row. One lost answer looks the same at first.
+# For which an account isn't tried whose reports alone fail, by its failures in a row. One lost answer looks
+# the same at first.
 FAILING_NS: Final = tuple(seconds * 10**9 for seconds in (1, 5, 30, 120, 600))
 SUSPECTS_MAX: Final = 2  # accounts that are left after failures, to see whether others get through
 # Before a further attempt for a customer whom another call concerns; doubled with each one.

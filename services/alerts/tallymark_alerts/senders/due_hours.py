@@ -1,7 +1,7 @@
 """Finds the hours in which accounts have usage to report.
 
-If there are few accounts, each is queried separately. If there are many, as after every full hour, the totals of all accounts
-are read hour by hour, newest first, until they explain all differences.
+If there are few accounts, each is queried separately. If there are many, as after every full hour, the totals
+of all accounts are read hour by hour, newest first, until they explain all differences.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Parses Stripe's error reports, which describe usage that Stripe accepted and later rejected. Pure.
 
-Stripe responds 200 to a meter event, and validates it later. Stripe events of the types below report the usage that it rejects
-then (https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api); each covers a few seconds. Such an event
-counts the errors, and contains samples. A sample may lack the rejected identifier, as the sample in Stripe's guide does. Stripe
-lists its events for 30 days (https://docs.stripe.com/api/v2/core/events/list).
+Stripe responds 200 to a meter event, and validates it later. Stripe events of the types below report the
+usage that it rejects then (https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api);
+each covers a few seconds. Such an event counts the errors, and contains samples. A sample may lack the
+rejected identifier, as the sample in Stripe's guide does. Stripe lists its events for 30 days
+(https://docs.stripe.com/api/v2/core/events/list).
 """
 
 from __future__ import annotations

@@ -54,7 +54,10 @@ class Feedback:
         return []
 
     async def poll_rejections(self, _now_ns: int) -> bool:
-        """Record reports that the endpoint has rejected after accepting them. Return whether the sender must stop."""
+        """Record reports that the endpoint has rejected after accepting them.
+
+        Return whether the sender must stop.
+        """
         return False
 
     async def prepare(self, _tally: Tally, *, has_work: bool, sender_count: int) -> None:

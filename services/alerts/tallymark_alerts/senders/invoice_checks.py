@@ -1,7 +1,7 @@
 """Finds the reports that Stripe puts on no invoice, and lists them (`uninvoiced`).
 
-A report is checked when Stripe has accepted it. It is checked again when news about its billing period may change the result: a
-swapped price, a cancellation, or the invoice's finalisation.
+A report is checked when Stripe has accepted it. It is checked again when news about its billing period may
+change the result: a swapped price, a cancellation, or the invoice's finalisation.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ class InvoiceChecks:
         )
 
     async def check_sent(self, plans: Sequence[PlannedReport], now_ns: int) -> None:
-        """Check reports that Stripe has just accepted. Call it before the report log says so: a crash then repeats it."""
+        """Check reports that Stripe has just accepted.
+
+        Call it before the report log says so: a crash then repeats it.
+        """
         for plan in plans:
             if now_ns - plan.usage_ns >= GRACE_NS - OVERLAP_NS:
                 self._delayed_ns[plan.customer] = now_ns
@@ -113,7 +116,8 @@ class InvoiceChecks:
         names = {account_id: used.account} if payers is None else payers.names
         present = {one for payer, name in names.items() if (one := self._customer_of(payer, name))}
         found = present & spans.keys()
-        # A returning account gets another customer, whose subscriptions begin after those of the former customer.
+        # A returning account gets another customer, whose subscriptions begin after those of the former
+        # customer.
         starts = [one.start_ns for customer in present for one in self._periods.subscriptions(customer)]
         if starts:
             found |= {

@@ -1,6 +1,7 @@
-"""The kinds of endpoint that a sender reports to. Everything that differs between Stripe and a plain HTTPS address is here.
+"""The kinds of endpoint that a sender reports to.
 
-A new kind needs a subclass of `Kind`, an entry in `KINDS`, and its name in `tallymark_protocol.definitions.senders`.
+Everything that differs between Stripe and a plain HTTPS address is here. A new kind needs a subclass of
+`Kind`, an entry in `KINDS`, and its name in `tallymark_protocol.definitions.senders`.
 """
 
 from __future__ import annotations

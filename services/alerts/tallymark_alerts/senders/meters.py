@@ -1,8 +1,9 @@
 """Checks whether a Stripe meter accepts a sender's reports and sums them. Pure.
 
 Only a meter's name can change, and its event name is unique
-(https://docs.stripe.com/billing/subscriptions/usage-based/meters/configure). If one report doesn't match the meter, the meter
-has therefore rejected all reports. The fields are documented at https://docs.stripe.com/api/billing/meter/object.
+(https://docs.stripe.com/billing/subscriptions/usage-based/meters/configure). If one report doesn't match the
+meter, the meter has therefore rejected all reports. The fields are documented at
+https://docs.stripe.com/api/billing/meter/object.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ def page(after: str = "") -> str:
 
 
 def read_page(body: bytes) -> tuple[list[Meter], str]:
-    """Return the meters on a page, and after which one the next page begins; "" for none. Raises RemoteProtocolError."""
+    """Return the meters on a page, and after which one the next page begins; "" for none.
+
+    Raises RemoteProtocolError.
+    """
     try:
         found = msgspec.json.decode(body, type=_Page)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

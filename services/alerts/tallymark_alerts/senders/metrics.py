@@ -27,7 +27,8 @@ DELETED: Final = (
     "its metric was deleted: delete the sender, and create another one for the metric that has the usage now"
 )
 LEDGER_DELETED: Final = (
-    "its report log was deleted, so what it reported is unknown: delete the sender, and create it again with a start from which "
+    "its report log was deleted, so what it reported is unknown: delete the sender, and create it again with "
+    "a start from which "
     "nothing was reported yet"
 )
 RESTORED: Final = "the cluster was restored from a backup, and doesn't know what was reported after it: resume the sender with a start"
@@ -39,7 +40,8 @@ RAW_DAYS_MIN: Final = limits.SENDER_AGE_DAYS_MAX + 2
 class Corrections(NamedTuple):
     """What may have moved usage from one hour to another, below an equal sum."""
 
-    revision: int = 0  # of the metric's record, which each load that is applied or reverted changes; 0: it is as it was created
+    # of the metric's record, which each load that is applied or reverted changes; 0: it is as it was created
+    revision: int = 0
     voids: str = ""  # the code of the metric that has the copies of voided events; "": there are none
     steps: int = 0  # grows with each correction and revert
 
@@ -56,7 +58,10 @@ async def corrections_of(coordinator: Coordinator, code: str) -> Corrections:
 
 
 async def read_metric(coordinator: Coordinator, code: str) -> MetricRecord | None:
-    """Return a metric with the decimals of its units; None where there is none. A metric's adjustments are a sum in its units."""
+    """Return a metric with the decimals of its units; None where there is none.
+
+    A metric's adjustments are a sum in its units.
+    """
     if code != reported_metric(code):
         return _as_adjustments(await _read_metric(coordinator, reported_metric(code)), code)
     return await _read_metric(coordinator, code)
@@ -90,10 +95,10 @@ async def _read_metric(coordinator: Coordinator, code: str) -> MetricRecord | No
 async def metric_and_problem(
     coordinator: Coordinator, sender_id: str, sender: Sender
 ) -> tuple[MetricRecord | None, str]:
-    """Return a sender's metric, and why the sender must be paused; "" if it may go on. Without its metric or its report log it never may.
+    """Return a sender's metric, and why the sender must be paused; "" if it may go on.
 
-    A metric that is deleted and created again has no usage, and a new report log no reports: either one would have the sender report wrong
-    amounts.
+    Without its metric or its report log it never may. A metric that is deleted and created again has no
+    usage, and a new report log no reports: either one would have the sender report wrong amounts.
     """
     metric = await read_metric(coordinator, sender.metric_code)
     ledger = await read_metric(coordinator, ledger_code(sender_id))
@@ -107,7 +112,10 @@ async def metric_and_problem(
         places = metric.schema.places or 0
         return (
             metric,
-            f"its metric was changed to {places} decimals: resume the sender to report values with these decimals",
+            (
+                f"its metric was changed to {places} decimals: resume the sender to report values with these "
+                "decimals"
+            ),
         )
     return metric, retention_problem(metric)
 
@@ -118,6 +126,7 @@ def retention_problem(metric: MetricRecord) -> str:
     if days is None or days >= RAW_DAYS_MIN:
         return ""
     return (
-        f"metric {metric.schema.code!r} keeps its events for {days} days: late usage is found hour by hour, which needs the events of "
+        f"metric {metric.schema.code!r} keeps its events for {days} days: late usage is found hour by hour, "
+        "which needs the events of "
         f"{RAW_DAYS_MIN} days"
     )

@@ -1,7 +1,8 @@
-"""Detects accounts whose usage may have shifted from one hour to another while their sum stayed the same. Pure.
+"""Detects accounts whose usage may have shifted from one hour to another while their sum stayed the same.
 
-Only an hour-by-hour comparison finds such a shift, and it is slow for many accounts. Accounts are therefore compared only after
-something that can shift usage: negative events, voided events, corrections, and changes to the metric's loads.
+Pure. Only an hour-by-hour comparison finds such a shift, and it is slow for many accounts. Accounts are
+therefore compared only after something that can shift usage: negative events, voided events, corrections, and
+changes to the metric's loads.
 """
 
 from __future__ import annotations

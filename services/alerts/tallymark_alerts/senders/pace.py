@@ -1,8 +1,8 @@
 """Adapts a sender's rate: faster after each success, slower after each failure. Pure.
 
-A report that is in flight when an outage begins stays open until the endpoint responds again, and may then need to be settled
-by hand. A sender therefore starts with one report at a time, doubles that number after each success, and halves it after each
-failure.
+A report that is in flight when an outage begins stays open until the endpoint responds again, and may then
+need to be settled by hand. A sender therefore starts with one report at a time, doubles that number after
+each success, and halves it after each failure.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Decides which account a report names, when the account that received the events is or was joined into another account. Pure.
 
-New usage goes to the account whose bill covers its hour. A correction goes to the account whose reports contain the usage. The
-report log records amounts and not events, so if usage of one hour was reported for two accounts, the amounts decide.
+New usage goes to the account whose bill covers its hour. A correction goes to the account whose reports
+contain the usage. The report log records amounts and not events, so if usage of one hour was reported for two
+accounts, the amounts decide.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Decides when a sender reads from Stripe, which limits an account's reads (https://docs.stripe.com/rate-limits). Pure.
 
-A sender reads when it has usage. An idle sender that has reported before only looks for changes that drop reported usage.
+A sender reads when it has usage. An idle sender that has reported before only looks for changes that drop
+reported usage.
 """
 
 from __future__ import annotations

@@ -58,12 +58,16 @@ class UsageSpan(NamedTuple):
 
 
 class SenderUsage(Protocol):
-    """The usage that one sender reports, and its report log. All methods raise `TallymarkError` where the cluster can't answer."""
+    """The usage that one sender reports, and its report log.
+
+    All methods raise `TallymarkError` where the cluster can't answer.
+    """
 
     async def totals(self, span: Period) -> dict[int, Used]:
         """Return every account that has usage, or entries in the report log, in a span of time.
 
-        The usage is never older than the report log: else a report would take back usage that another one has just sent.
+        The usage is never older than the report log: else a report would take back usage that another one has
+        just sent.
         """
         ...
 
@@ -88,7 +92,10 @@ class SenderUsage(Protocol):
         ...
 
     async def take_corrections(self) -> int:
-        """Take in corrections, at the start of a run. Return a number that grows whenever one changes the usage."""
+        """Take in corrections, at the start of a run.
+
+        Return a number that grows whenever one changes the usage.
+        """
         ...
 
     async def follow(self, revision: int) -> None:
@@ -108,7 +115,10 @@ class SenderUsage(Protocol):
         ...
 
     async def reject(self, plan: PlannedReport, refusal: Refusal) -> None:
-        """Store that a report was sent, and doesn't count. Call `rejections.take_back`, which sees that this is so."""
+        """Store that a report was sent, and doesn't count.
+
+        Call `rejections.take_back`, which sees that this is so.
+        """
         ...
 
     async def list_uninvoiced(self, reasons: Reasons) -> None:

@@ -1,6 +1,7 @@
 """Removes secrets from text that an endpoint returns. Pure.
 
-An endpoint's error may echo the key that it refuses, and errors end up in logs, in the coordinator and in responses.
+An endpoint's error may echo the key that it refuses, and errors end up in logs, in the coordinator and in
+responses.
 """
 
 from __future__ import annotations

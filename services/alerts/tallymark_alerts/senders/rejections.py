@@ -1,15 +1,15 @@
 """Records in the report log the usage that Stripe accepted and later rejected, so that the usage is due again.
 
-Stripe is polled for its error reports (`error_reports`) after reports: polling needs no setup, and also finds errors from a time
-when no sender was running. An error report names some of the rejected identifiers, and only counts the rest. The error
-determines how the rest are found:
+Stripe is polled for its error reports (`error_reports`) after reports: polling needs no setup, and also finds
+errors from a time when no sender was running. An error report names some of the rejected identifiers, and
+only counts the rest. The error determines how the rest are found:
 
 - Stripe has no such customer: the customers of all reports from that time are looked up at Stripe.
 - The error concerns the meter: it affects all reports from that time, and the sender is paused.
 - For other errors an operator has to find the reports, and the sender is paused.
 
-Errors without any identifier may be caused by another program. They are attributed to the sender if they concern its meter, at
-a time when it sent reports.
+Errors without any identifier may be caused by another program. They are attributed to the sender if they
+concern its meter, at a time when it sent reports.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class _Customer(enum.Enum):
 
 
 async def take_back(usage: SenderUsage, filed: Filed, refusal: Refusal) -> bool:
-    """Store that a report doesn't count, though the endpoint has taken it; return whether that is new. Its usage is due again."""
+    """Store that a report doesn't count, though the endpoint has taken it; return whether that is new.
+
+    Its usage is due again.
+    """
     plan = filed.plan
     if filed.fate is Fate.OPEN:
         if await usage.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
@@ -196,7 +199,8 @@ class Rejections:
                 await self._reject_unnamed(report, span, cause, message)
         elif cause.has_unnamed:
             self.stopped = (
-                f"Stripe rejected {cause.errors} reports after accepting them ({message}), and names only {len(cause.named)}: "
+                f"Stripe rejected {cause.errors} reports after accepting them ({message}), and names only "
+                f"{len(cause.named)}: "
                 "find the others at Stripe, and settle them as missing"
             )
 
@@ -207,12 +211,16 @@ class Rejections:
             return
         if [filed async for filed in self._sent_before(report, span)]:
             self.stopped = (
-                f"Stripe rejected {cause.errors} reports after accepting them ({self._clean(cause.code)}), and names none: "
+                f"Stripe rejected {cause.errors} reports after accepting them ({self._clean(cause.code)}), "
+                "and names none: "
                 "find them at Stripe, and settle those of this sender as missing"
             )
 
     async def _search(self, report: ErrorReport, span: Period, cause: Cause, *, is_own: bool) -> None:
-        """Take back what Stripe doesn't name, unless the errors are another program's. `is_own` says that some are the sender's."""
+        """Take back what Stripe doesn't name, unless the errors are another program's.
+
+        `is_own` says that some are the sender's.
+        """
         message = "Stripe has no such customer"
         if cause.code != NO_CUSTOMER:
             message = "the meter doesn't accept such reports"

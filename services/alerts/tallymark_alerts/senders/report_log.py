@@ -1,21 +1,24 @@
 """A sender's report log: records what was reported, as events of a metric. Pure.
 
-A report is an account's usage in one hour that no earlier report covers. Its **plan** is an event in the report log, timed in
-that hour, and is stored before the report is sent. Plans are numbered within their hour: the number is the count of earlier
-plans. The event id consists of the hour and the number, so if two instances plan at the same time, only one plan is stored.
+A report is an account's usage in one hour that no earlier report covers. Its **plan** is an event in the
+report log, timed in that hour, and is stored before the report is sent. Plans are numbered within their hour:
+the number is the count of earlier plans. The event id consists of the hour and the number, so if two
+instances plan at the same time, only one plan is stored.
 
     event id              step        value     meaning
     <hour>/<n>            planned     +amount   report n may be sent, by the process that stored this event
     <hour>/<n>/again      adopted     0         any process may send report n, under the same identifier
                           withdrawn   -amount   the endpoint certainly did not accept report n
     <hour>/<n>/end        sent        0         the endpoint accepted report n
-                          withdrawn   -amount   the endpoint lacks report n, according to the endpoint or to an operator
+                          withdrawn   -amount   the endpoint lacks report n, according to the endpoint or to
+                                                an operator
     <hour>/<n>/rejected   rejected    -amount   the endpoint accepted report n, but doesn't count it
 
-Only the process that stored a plan knows all attempts, so only that process may withdraw the report under the id `again`.
-Adoption uses the same id, so this withdrawal fails once another process has adopted the report. Only a sent report can be
-rejected, so no report is subtracted twice. An hour has at most one **open** plan, which is neither sent nor withdrawn. The sum
-of an hour's events is the amount that is reported or open, and usage minus that sum is **due**.
+Only the process that stored a plan knows all attempts, so only that process may withdraw the report under the
+id `again`. Adoption uses the same id, so this withdrawal fails once another process has adopted the report.
+Only a sent report can be rejected, so no report is subtracted twice. An hour has at most one **open** plan,
+which is neither sent nor withdrawn. The sum of an hour's events is the amount that is reported or open, and
+usage minus that sum is **due**.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ class Step(enum.StrEnum):
     REJECTED = "rejected"
 
 
-# The steps that the report log's dimension names. Report logs of earlier releases name no others, so later steps count as "other" in all.
+# The steps that the report log's dimension names. Report logs of earlier releases name no others, so later
+# steps count as "other" in all.
 DECLARED: Final = (Step.PLANNED, Step.ADOPTED, Step.SENT, Step.WITHDRAWN)
 
 
@@ -143,7 +147,10 @@ class Filed(NamedTuple):
 
 
 def report_log_schema(sender_id: str, usage: MetricSchema, *, sends_units: bool = False) -> MetricSchema:
-    """Return the metric that is a sender's report log. It outlasts the sender, so it records `Sender.sends_units`."""
+    """Return the metric that is a sender's report log.
+
+    It outlasts the sender, so it records `Sender.sends_units`.
+    """
     return MetricSchema(
         code=ledger_code(sender_id),
         agg_type=AggType.SUM,
@@ -161,7 +168,10 @@ def is_in_units(report_log: MetricSchema) -> bool:
 
 
 def next_plan(account_id: int, hour: Period, marks: Marks, due: int, most: int = VALUE_MAX) -> PlannedReport:
-    """Return the next report of an hour without an open one. Usage beyond the largest amount follows in further reports."""
+    """Return the next report of an hour without an open one.
+
+    Usage beyond the largest amount follows in further reports.
+    """
     assert marks.open == 0, "an hour has one open report at most"
     assert 0 < most <= VALUE_MAX, "an event holds 64 bits"
     return PlannedReport(account_id, hour, marks.planned, min(max(due, -most), most))
@@ -260,7 +270,10 @@ def filed_in(entries: Iterable[tuple[object, Event, int]]) -> list[Filed]:
 
 
 def identifier_of(sender_id: str, ledger_uid: int, plan: PlannedReport) -> str:
-    """Return the identifier under which a report is sent, each time the same. A recreated report log has other identifiers."""
+    """Return the identifier under which a report is sent, each time the same.
+
+    A recreated report log has other identifiers.
+    """
     hour = plan.hour.start_ns // SECOND_NS
     return f"{sender_id}.{ledger_uid}.{plan.account_id}.{hour}.{plan.number}"
 

@@ -1,11 +1,12 @@
 """Runs a sender: each run finds unreported usage and reports it.
 
-A run scans all accounts at once (`survey`), and then scans days and hours only where an account's usage and report log differ
-(`due_hours`).
+A run scans all accounts at once (`survey`), and then scans days and hours only where an account's usage and
+report log differ (`due_hours`).
 
-A report is planned in the report log, sent (`dispatch`), and then marked as sent (`report_log` has the rules). A process that
-dies in between leaves an open report, which the next run resends under the same identifier. Endpoints remember an identifier
-for a day. After that the report is never resent: an operator has to record its outcome.
+A report is planned in the report log, sent (`dispatch`), and then marked as sent (`report_log` has the
+rules). A process that dies in between leaves an open report, which the next run resends under the same
+identifier. Endpoints remember an identifier for a day. After that the report is never resent: an operator has
+to record its outcome.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ REPORTS_MAX: Final = 100  # of an account in one run, beyond the first ones of i
 
 
 def lanes_of(accounts: Iterable[int], customers: Mapping[int, str | None]) -> deque[deque[int]]:
-    """Return accounts by customer. Accounts of one customer take turns, as Stripe takes one call at a time for a customer and meter."""
+    """Return accounts by customer.
+
+    Accounts of one customer take turns, as Stripe takes one call at a time for a customer and meter.
+    """
     lanes: dict[str | int, deque[int]] = {}
     for account_id in accounts:
         lanes.setdefault(customers[account_id] or account_id, deque()).append(account_id)
@@ -69,7 +73,8 @@ class Reporter:
         progress: up to when an earlier process has followed the endpoint.
 
     Attributes:
-        tally: what the last scan of all accounts has found, less what was reported since. It is complete at any moment.
+        tally: what the last scan of all accounts has found, less what was reported since. It is complete at
+            any moment.
         trouble: why the last run has failed; "" if it hasn't.
         idle: set while no run is in progress.
     """
@@ -155,7 +160,9 @@ class Reporter:
         self._dispatch.end()
 
     async def follow(self) -> None:
-        """Take in what Stripe has rejected after it had taken it. Call this now and then, also during a run: it may take long.
+        """Take in what Stripe has rejected after it had taken it.
+
+        Call this now and then, also during a run: it may take long.
 
         Raises:
             TallymarkError: the cluster can't answer.
@@ -188,7 +195,8 @@ class Reporter:
         self._month_ends.clear()
         corrections = corrections._replace(steps=await self._usage.take_corrections())
         work = await self._surveyor.survey(now_ns, corrections, tally)
-        # An operator who corrects a customer and then marks a report as missing wants it sent to the new customer.
+        # An operator who corrects a customer and then marks a report as missing wants it sent to the new
+        # customer.
         await self._feedback.refresh_customers()
         for surveyed in work:
             await self._learn_refusals(surveyed)
@@ -209,7 +217,10 @@ class Reporter:
         return tally
 
     def _has_work(self, work: Sequence[Surveyed], tally: Tally) -> bool:
-        """Return whether a run may send a report. Usage that waits for a person causes no reads of the endpoint."""
+        """Return whether a run may send a report.
+
+        Usage that waits for a person causes no reads of the endpoint.
+        """
         return not self._dispatch.is_halted and any(
             (customer := self._feedback.customer(tally.stayed.get(one, one), tally.names[one])) is not None
             and not self._dispatch.is_held(one, customer)
@@ -402,7 +413,10 @@ class Reporter:
     async def _report_parts(
         self, account_id: int, customer: str, hour: Period, cuts: Sequence[int], *, is_open: bool = False
     ) -> bool:
-        """Report the usage of an hour up to each of its cuts. Return whether nothing is left of that. `is_open`: the hour goes on."""
+        """Report the usage of an hour up to each of its cuts.
+
+        Return whether nothing is left of that. `is_open`: the hour goes on.
+        """
         for end_ns in cuts:
             filed = await self._usage.filed(account_id, hour)
             if any(one.fate is Fate.OPEN for one in filed):
@@ -428,7 +442,10 @@ class Reporter:
     async def _report(
         self, account_id: int, customer: str, hours: Sequence[UsageSpan]
     ) -> list[UsageSpan] | None:
-        """Plan and send what is due in some hours. Return the hours that need a further report; None where the account has to wait."""
+        """Plan and send what is due in some hours.
+
+        Return the hours that need a further report; None where the account has to wait.
+        """
         if self._dispatch.is_halted:
             return None
         plans = []
@@ -442,7 +459,8 @@ class Reporter:
         is_well = True
         for plan, one in zip(plans, written, strict=True):
             if one is not Written.STORED:
-                # Another instance has planned the hour at the same time, or an operation has changed the account.
+                # Another instance has planned the hour at the same time, or an operation has changed the
+                # account.
                 is_well = False
             elif not is_well:
                 steps.append((plan, Step.WITHDRAWN))

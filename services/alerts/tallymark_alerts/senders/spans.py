@@ -1,7 +1,7 @@
 """Computes the time spans that a sender scans for usage to report. Pure.
 
-An hour is reported once it is over. Whole days in the metric's time zone are cheap to compare, because the stores keep daily
-totals. The current day is counted from raw events, so it is scanned separately.
+An hour is reported once it is over. Whole days in the metric's time zone are cheap to compare, because the
+stores keep daily totals. The current day is counted from raw events, so it is scanned separately.
 """
 
 from __future__ import annotations

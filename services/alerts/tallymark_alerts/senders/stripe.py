@@ -1,17 +1,18 @@
 """Encodes reports as Stripe meter events, and interprets Stripe's responses. Pure.
 
 From https://docs.stripe.com/api/billing/meter-event/create and
-https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api: a value may have decimals, and be negative; a
-timestamp is at most 35 days old; the limit is 1,000 calls a second, and one concurrent call per customer and meter. Further
-calls are refused with `lock_timeout` (https://docs.stripe.com/rate-limits).
+https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api: a value may have decimals, and
+be negative; a timestamp is at most 35 days old; the limit is 1,000 calls a second, and one concurrent call
+per customer and meter. Further calls are refused with `lock_timeout` (https://docs.stripe.com/rate-limits).
 
-Requests pin the API version that this module supports, because a Stripe account may default to any other version. In that
-version, values have at most 15 significant digits
+Requests pin the API version that this module supports, because a Stripe account may default to any other
+version. In that version, values have at most 15 significant digits
 (https://docs.stripe.com/changelog/dahlia/2026-04-22/billing-meter-event-values-validation).
 
-For at least 24 hours, Stripe refuses a known identifier with status 400 and the message "An event already exists with
-identifier …" (in API version 2, the code `duplicate_meter_event`). That refusal therefore means that an earlier attempt was
-accepted. Requests have no `Idempotency-Key`: Stripe would replay its response to the first attempt, even if the status was 500.
+For at least 24 hours, Stripe refuses a known identifier with status 400 and the message "An event already
+exists with identifier …" (in API version 2, the code `duplicate_meter_event`). That refusal therefore means
+that an earlier attempt was accepted. Requests have no `Idempotency-Key`: Stripe would replay its response to
+the first attempt, even if the status was 500.
 """
 
 from __future__ import annotations

@@ -52,7 +52,10 @@ class OwnMeter:
         self._ask_ns = now_ns + _EVERY_NS
 
     async def find(self) -> list[Meter]:
-        """Return the meters with the event name: one, but for deactivated ones. Raises UntoldError and RemoteProtocolError."""
+        """Return the meters with the event name: one, but for deactivated ones.
+
+        Raises UntoldError and RemoteProtocolError.
+        """
         found: list[Meter] = []
         after = ""
         for _ in range(_PAGES_MAX):

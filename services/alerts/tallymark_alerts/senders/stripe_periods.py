@@ -1,7 +1,7 @@
 """Follows the billing periods of Stripe's customers: usage before and after the end of a period belongs on different invoices.
 
-The first poll lists all subscriptions, and the events that Stripe has kept. Each later poll reads only the new events. A
-subscription shows when its period will end, so a renewal needs no poll.
+The first poll lists all subscriptions, and the events that Stripe has kept. Each later poll reads only the
+new events. A subscription shows when its period will end, so a renewal needs no poll.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ class StripePeriods:
             await self._poll(now_ns)
         except (UntoldError, RemoteProtocolError) as error:
             self.problem = (
-                "an hour in which a billing period ends may be reported whole, and usage that misses its invoice "
+                "an hour in which a billing period ends may be reported whole, and usage that misses its "
+                "invoice "
                 f"isn't listed, because the periods can't be read from Stripe: {error}"
             )
             self._ask_ns = now_ns + wait_ns_of(error)
@@ -120,7 +121,8 @@ class StripePeriods:
                 raise
             self.has_events, self._ask_events_ns = False, now_ns + error.wait_ns
             self.problem = (
-                "an hour in which a subscription changes or ends is reported whole, and usage that Stripe drops "
+                "an hour in which a subscription changes or ends is reported whole, and usage that Stripe "
+                "drops "
                 f"isn't listed, because events can't be read from Stripe: {error}"
             )
             return []

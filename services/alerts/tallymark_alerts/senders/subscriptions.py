@@ -1,8 +1,8 @@
 """Reads the states of subscriptions, and their invoices, from Stripe's lists. Pure.
 
-See https://docs.stripe.com/api/subscriptions/list and https://docs.stripe.com/api/events/list. An event has the API version of
-its creation. Before the version 2025-03-31.basil, the period belongs to the subscription and not to its items, and invoices and
-invoice items name their subscription and their price directly.
+See https://docs.stripe.com/api/subscriptions/list and https://docs.stripe.com/api/events/list. An event has
+the API version of its creation. Before the version 2025-03-31.basil, the period belongs to the subscription
+and not to its items, and invoices and invoice items name their subscription and their price directly.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Scans all accounts for usage to report, before anything is sent.
 
-A scan compares the usage and the report log of all accounts at once. Usage that was removed from one hour and added to another
-leaves the sums equal. That requires negative events or corrections (`moves`), so the affected accounts are then compared hour
-by hour.
+A scan compares the usage and the report log of all accounts at once. Usage that was removed from one hour and
+added to another leaves the sums equal. That requires negative events or corrections (`moves`), so the
+affected accounts are then compared hour by hour.
 """
 
 from __future__ import annotations
@@ -76,7 +76,10 @@ class Surveyor:
         return found
 
     async def _kept_totals(self, scan: ScanSpan) -> tuple[ScanSpan, dict[int, Used]]:
-        """Return a span without the days that retention has deleted, and its totals. These days had nothing to report."""
+        """Return a span without the days that retention has deleted, and its totals.
+
+        These days had nothing to report.
+        """
         try:
             return scan, await self._usage.totals(scan.span)
         except InvalidRequestError as error:

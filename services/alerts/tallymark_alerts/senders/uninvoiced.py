@@ -1,8 +1,8 @@
 """The list of a sender's reports that Stripe has accepted and puts on no invoice. Pure.
 
-The list is a metric. An entry is an event of the account that the report named, with the report's time and amount. If the report
-turns out to be on an invoice, or not to count, an entry with the opposite amount follows. The entries of a report are numbered, so
-two instances store each entry once.
+The list is a metric. An entry is an event of the account that the report named, with the report's time and
+amount. If the report turns out to be on an invoice, or not to count, an entry with the opposite amount
+follows. The entries of a report are numbered, so two instances store each entry once.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def list_schema(sender_id: str, report_log: MetricSchema) -> MetricSchema:
 
 
 def new_entries(sender_id: str, reasons: Reasons, stored: Iterable[tuple[object, str]]) -> Iterator[Event]:
-    """Yield the entries that bring the list up to date for some reports. `stored` has the id and the reason of each entry."""
+    """Yield the entries that bring the list up to date for some reports.
+
+    `stored` has the id and the reason of each entry.
+    """
     known = dict(stored)
     for plan, reason in reasons.items():
         key, count = f"{plan.account_id}/{plan.key}", 0

@@ -1,7 +1,7 @@
 """Reads a sender's usage, and reads and writes its report log, through the SDK.
 
-Both stay with the account to which the events were sent, so a join moves nothing that was reported. `payers` decides which
-account a report names.
+Both stay with the account to which the events were sent, so a join moves nothing that was reported. `payers`
+decides which account a report names.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ def _unless_unlisted() -> Iterator[None]:
 
 
 async def make_metric(client: AsyncClient, schema: MetricSchema) -> None:
-    """Create a metric of a sender, or give the existing one new decimals. Raises InvalidRequestError if it differs otherwise."""
+    """Create a metric of a sender, or give the existing one new decimals.
+
+    Raises InvalidRequestError if it differs otherwise.
+    """
     try:
         await client.metrics.create(schema, timeout=TIMEOUT_S)
     except AlreadyExistsError as error:
@@ -105,7 +108,8 @@ class ClusterUsage:
         return await self._totals(span, has_usage=False)
 
     async def _totals(self, span: Period, *, has_usage: bool) -> dict[int, Used]:
-        # The report log first: the usage must not be older. A majority confirms the leader, so that no deposed one answers.
+        # The report log first: the usage must not be older. A majority confirms the leader, so that no
+        # deposed one answers.
         marks: dict[int, Marks] = {}
         found: dict[int, Used] = {}
         version = self._joins_version
@@ -216,7 +220,10 @@ class ClusterUsage:
         return {row.account_id: row.value.count async for row in found}
 
     async def take_corrections(self) -> int:
-        """Take in corrections, at the start of a run. Return a number that grows whenever one changes the usage."""
+        """Take in corrections, at the start of a run.
+
+        Return a number that grows whenever one changes the usage.
+        """
         code, client = self._sender.metric_code, self._client
         with _unless_too_old():
             begun = await client._call(OperationsCheck([code], waits=False), OperationsRevision, TIMEOUT_S)
@@ -255,7 +262,10 @@ class ClusterUsage:
         return filed_in([_entry_in(event) async for event in events])
 
     async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
-        """Store steps in the report log, on a majority's disks. Plans conflict with an operation on their account."""
+        """Store steps in the report log, on a majority's disks.
+
+        Plans conflict with an operation on their account.
+        """
         if not steps:
             return []
         for account_id in {plan.account_id: None for plan, step in steps if step is Step.PLANNED}:

@@ -30,7 +30,8 @@ _READS_MAX: Final = 8  # of one account's overage, while its withheld part chang
 class OverageUsage(ClusterUsage):
     """The usage reader for a feature's payable overage: all its overage, minus the sum of its alerts metric (ADR 48).
 
-    A record may change both metrics between two reads. The withheld overage is therefore read before and after the overage.
+    A record may change both metrics between two reads. The withheld overage is therefore read before and
+    after the overage.
     """
 
     @property
@@ -83,8 +84,8 @@ class OverageUsage(ClusterUsage):
 class AmountUsage(ClusterUsage):
     """The usage reader for a metric of amount times time.
 
-    Reports are whole numbers, and an hour's total isn't. So a span's amount is by how much the total of all time, rounded down, grows in
-    it. Amounts of hours add up to those of days then, and no fraction is lost.
+    Reports are whole numbers, and an hour's total isn't. So a span's amount is by how much the total of all
+    time, rounded down, grows in it. Amounts of hours add up to those of days then, and no fraction is lost.
     """
 
     async def _usage(self, span: Period) -> dict[int, Used]:
@@ -125,7 +126,10 @@ def _grown(before: Fraction | int, totals: Totals) -> int:
 
 
 class AdjustmentUsage(ClusterUsage):
-    """The usage reader for a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
+    """The usage reader for a sender of adjustments.
+
+    The sender settles each open one, which is usage of that moment from then on.
+    """
 
     def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
         super().__init__(sender_id, sender, client)
@@ -138,7 +142,10 @@ class AdjustmentUsage(ClusterUsage):
         return [self._earlier[account_id]] if account_id in self._earlier else []
 
     async def take_corrections(self) -> int:
-        """Settle the open adjustments, unless the sender is paused. Return 0: a settled adjustment never changes."""
+        """Settle the open adjustments, unless the sender is paused.
+
+        Return 0: a settled adjustment never changes.
+        """
         sender, code = self._sender, reported_metric(self._sender.metric_code)
         if sender.paused or self._client._server_ns() < sender.start_ns + _CLOCKS_NS:
             return 0

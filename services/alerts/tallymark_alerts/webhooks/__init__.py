@@ -1,9 +1,10 @@
 """Webhooks: posts signed alerts to endpoints, retries failures, and keeps the progress in the coordinator.
 
-`Webhooks` is one instance's part: it handles the calls about webhooks (`calls`), owns some webhooks under its lease (`owners`),
-and delivers their alerts (`delivery`). `coordinator_records` defines the coordinator's records. Pure modules decide when a
-message is sent (`retry_schedule`, `outbox`), what it contains (`message`), and which addresses may receive it (`addresses`).
-`progress` writes the progress, as often as `write_quota` allows.
+`Webhooks` is one instance's part: it handles the calls about webhooks (`calls`), owns some webhooks under its
+lease (`owners`), and delivers their alerts (`delivery`). `coordinator_records` defines the coordinator's
+records. Pure modules decide when a message is sent (`retry_schedule`, `outbox`), what it contains
+(`message`), and which addresses may receive it (`addresses`). `progress` writes the progress, as often as
+`write_quota` allows.
 """
 
 from __future__ import annotations
@@ -142,7 +143,10 @@ class Webhooks:
         return await self.calls.answer(call)
 
     async def catch_up(self) -> int:
-        """Try all deliveries that are due, on a cluster's only instance. Return when the next retry is due. Raises TallymarkError."""
+        """Try all deliveries that are due, on a cluster's only instance.
+
+        Return when the next retry is due. Raises TallymarkError.
+        """
         owners = self.owners
         await owners.webhooks.renew()
 

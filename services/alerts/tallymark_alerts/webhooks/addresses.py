@@ -1,10 +1,11 @@
 """Validates webhook URLs and the IP addresses that a webhook may connect to. Pure.
 
-A webhook's URL is untrusted input, and this service runs inside a network. Without a check, any caller that may create a
-webhook could have requests posted to machines that trust this network, to this machine itself, or to a cloud's metadata
-service. The service therefore connects only to public addresses: addresses that are global in IANA's registries
-(`ipaddress.is_global`), not multicast, not reserved, and for IPv6 in the range assigned for global use. If an IPv6 address
-embeds an IPv4 address (mapped, 6to4, NAT64), the IPv4 address is checked too.
+A webhook's URL is untrusted input, and this service runs inside a network. Without a check, any caller that
+may create a webhook could have requests posted to machines that trust this network, to this machine itself,
+or to a cloud's metadata service. The service therefore connects only to public addresses: addresses that are
+global in IANA's registries (`ipaddress.is_global`), not multicast, not reserved, and for IPv6 in the range
+assigned for global use. If an IPv6 address embeds an IPv4 address (mapped, 6to4, NAT64), the IPv4 address is
+checked too.
 """
 
 from __future__ import annotations
@@ -59,8 +60,8 @@ def _is_public(ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
 def check_url(url: str, *, allow_private: bool) -> None:
     """Refuse a URL that no webhook can have.
 
-    Host names are looked up at each connection. An address that isn't public is refused here already, so that the
-    webhook's creator gets the error.
+    Host names are looked up at each connection. An address that isn't public is refused here already, so that
+    the webhook's creator gets the error.
 
     Raises:
         InvalidRequestError: the URL is invalid; the message says why.
@@ -69,8 +70,8 @@ def check_url(url: str, *, allow_private: bool) -> None:
         raise InvalidRequestError("a webhook needs a URL")
     if len(url.encode("utf-8", "backslashreplace")) > limits.WEBHOOK_URL_BYTES_MAX:
         raise InvalidRequestError(f"a webhook's URL has at most {limits.WEBHOOK_URL_BYTES_MAX} bytes")
-    # The URL parser would escape some of these characters, so that the request would go to another URL than the given
-    # one.
+    # The URL parser would escape some of these characters, so that the request would go to another URL than
+    # the given one.
     if not all("!" <= character <= "~" for character in url) or "\\" in url:
         raise InvalidRequestError(
             "a webhook's URL has only printable ASCII characters, without spaces and backslashes; "
@@ -107,8 +108,8 @@ def _is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        # A resolver also takes 127.1, 2130706433 and 0x7f000001 for IPv4 addresses. `ipaddress` doesn't, so they
-        # count as addresses that aren't public.
+        # A resolver also takes 127.1, 2130706433 and 0x7f000001 for IPv4 addresses. `ipaddress` doesn't, so
+        # they count as addresses that aren't public.
         last = host.rstrip(".").rsplit(".", 1)[-1].lower()
         return last.isdigit() or last.startswith("0x")
     return True

@@ -1,8 +1,9 @@
 """Parses the status code from the raw bytes of an endpoint's response. Pure.
 
-An endpoint that responded 2xx has received the message, even if the response's headers or body are too long, malformed, endless
-or truncated. An HTTP client rejects such a response entirely, so this module reads the status from the bytes as they arrive
-(RFC 9112, section 4). It skips interim responses (1xx, except 101), which precede the final status.
+An endpoint that responded 2xx has received the message, even if the response's headers or body are too long,
+malformed, endless or truncated. An HTTP client rejects such a response entirely, so this module reads the
+status from the bytes as they arrive (RFC 9112, section 4). It skips interim responses (1xx, except 101),
+which precede the final status.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Handles the Webhook calls. Any instance can handle them, because all the state is in the coordinator.
 
-A webhook's id is derived from its URL, secret and filter, so a creation that is retried after a lost response finds the webhook
-that the first call created. Creation and deletion update the `Total` record together with the webhook, on the condition that no
-other call changed that record, so limits are never exceeded. A deletion also deletes the owner key, which revokes the owner's
-right to write.
+A webhook's id is derived from its URL, secret and filter, so a creation that is retried after a lost response
+finds the webhook that the first call created. Creation and deletion update the `Total` record together with
+the webhook, on the condition that no other call changed that record, so limits are never exceeded. A deletion
+also deletes the owner key, which revokes the owner's right to write.
 """
 
 from __future__ import annotations
@@ -320,8 +320,8 @@ class WebhookCalls:
     async def redeliver(self, call: WebhookRedeliver) -> WebhookInfo:
         """Ask the webhook's owner to try dead letters again, and to resume a paused webhook.
 
-        Ids that belong to no dead letter are ignored, because an earlier attempt of the same call may have moved the
-        letters.
+        Ids that belong to no dead letter are ignored, because an earlier attempt of the same call may have
+        moved the letters.
 
         Raises:
             NotFoundError: no webhook has this id.
@@ -410,7 +410,10 @@ def _describe(
     *,
     secret: str = "",
 ) -> WebhookInfo:
-    """Return a webhook as callers see it. `letters`: their number as counted now; None: as its owner wrote it."""
+    """Return a webhook as callers see it.
+
+    `letters`: their number as counted now; None: as its owner wrote it.
+    """
     if progress is None:
         progress = Progress({}, paused="its progress can't be read")
     dead = progress.dead if letters is None else letters

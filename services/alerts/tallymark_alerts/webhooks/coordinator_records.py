@@ -1,7 +1,8 @@
 """The coordinator's records of webhooks: their keys, contents and limits.
 
     webhooks/<id>                                   `Webhook`; only an erasure changes it, and only its names
-    webhook_total                                   `Total`: the exact number of webhooks; changes with each webhook
+    webhook_total                                   `Total`: the exact number of webhooks; changes with each
+                                                    webhook
     webhook_instances/<instance>                    `Instance`, under its lease: a process that may deliver
     webhook_owners/<id>                             `Owner`, under its lease: the process that delivers
     webhook_progress/<id>                           `Progress`; only the owner writes it
@@ -9,14 +10,15 @@
     webhook_redeliver/<id>/<partition>/<position>   a dead letter that the owner should retry; b""
     webhook_redeliver/<id>/resume                   asks the owner to resume a paused webhook; b""
 
-The records contain no usage data: alerts stay in the stores and are referenced by partition and position. One transaction turns
-a dead letter into a redelivery request, and a second turns the request into a pending delivery. At any moment an unfinished
-delivery is therefore exactly one of the three.
+The records contain no usage data: alerts stay in the stores and are referenced by partition and position. One
+transaction turns a dead letter into a redelivery request, and a second turns the request into a pending
+delivery. At any moment an unfinished delivery is therefore exactly one of the three.
 
-**Limits.** The coordinator's capacity is small (an embedded coordinator holds 16 MiB, and leadership needs some of it).
-`limits` sets how many pending deliveries and dead letters one webhook may have, but all webhooks together stay within
-`PENDING_IN_ALL` and `LETTERS_IN_ALL`: if there are many webhooks, each gets a share. A webhook that exceeds its share because
-more webhooks were created keeps its deliveries and dead letters, but gets no more.
+**Limits.** The coordinator's capacity is small (an embedded coordinator holds 16 MiB, and leadership needs
+some of it). `limits` sets how many pending deliveries and dead letters one webhook may have, but all webhooks
+together stay within `PENDING_IN_ALL` and `LETTERS_IN_ALL`: if there are many webhooks, each gets a share. A
+webhook that exceeds its share because more webhooks were created keeps its deliveries and dead letters, but
+gets no more.
 """
 
 from __future__ import annotations
@@ -284,7 +286,10 @@ class OwnerCatalog(RecordCatalog):
 
 
 class RequestCatalog(Catalog):
-    """The requests to owners. `on_request` is called with the id of the webhook that a new request is about."""
+    """The requests to owners.
+
+    `on_request` is called with the id of the webhook that a new request is about.
+    """
 
     def __init__(self, coordinator: Coordinator, on_request: Callable[[str], None]) -> None:
         super().__init__(coordinator, REQUESTS)

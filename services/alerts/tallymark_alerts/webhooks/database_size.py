@@ -22,7 +22,8 @@ class Database:
     """The coordinator's database. Run `watch` in a task.
 
     Attributes:
-        size: its size by the coordinator's last answer; None before that, or if the coordinator is too old to tell.
+        size: its size by the coordinator's last answer; None before that, or if the coordinator is too old to
+            tell.
         share: the share of their usual bytes that webhooks may write.
     """
 
@@ -51,8 +52,10 @@ class Database:
         before, self.size, self.share = self.share, size, share_of(size)
         if self.share < 1 and self._is_due(is_new=self.share != before):
             _log.warning(
-                "the coordinator's database is nearly full: %d MiB are in use, its file has %d MiB, its quota is %d MiB. "
-                "The progress of webhooks is %s until space is freed, so alerts may be delivered again. etcd needs "
+                "the coordinator's database is nearly full: %d MiB are in use, its file has %d MiB, its "
+                "quota is %d MiB. "
+                "The progress of webhooks is %s until space is freed, so alerts may be delivered again. etcd "
+                "needs "
                 "automatic compaction, and a file that has grown needs `etcdctl defrag`",
                 size.used_bytes // _MIB,
                 size.file_bytes // _MIB,
@@ -61,7 +64,8 @@ class Database:
             )
         elif self.share == 1 and before < 1:
             _log.info(
-                "the coordinator's database has free space again: the progress of webhooks is written as usual"
+                "the coordinator's database has free space again: the progress of webhooks is written as "
+                "usual"
             )
 
     def _is_due(self, *, is_new: bool = False) -> bool:

@@ -1,15 +1,16 @@
 """Delivers alerts to one endpoint while this instance owns its webhook: three loops around an `Outbox`.
 
-One loop reads alerts from the webhook's position, as long as the outbox has capacity. A second attempts the due deliveries, a
-few at a time. A third writes the progress (`ProgressWriter`). A slow or failing endpoint blocks only its own loops.
+One loop reads alerts from the webhook's position, as long as the outbox has capacity. A second attempts the
+due deliveries, a few at a time. A third writes the progress (`ProgressWriter`). A slow or failing endpoint
+blocks only its own loops.
 
-For a delivery that a previous owner started, only the alert's place is known. The alert is read when the delivery is due,
-concurrently with the attempts and one at a time per partition (`_find`), so an unreadable partition blocks only its own
-deliveries.
+For a delivery that a previous owner started, only the alert's place is known. The alert is read when the
+delivery is due, concurrently with the attempts and one at a time per partition (`_find`), so an unreadable
+partition blocks only its own deliveries.
 
-The owner key is attached to a lease. No attempt starts once the lease may have expired (`Shared.lease`), and the coordinator
-refuses later writes. Two instances therefore overlap for at most the duration of one attempt, and the progress has a single
-writer.
+The owner key is attached to a lease. No attempt starts once the lease may have expired (`Shared.lease`), and
+the coordinator refuses later writes. Two instances therefore overlap for at most the duration of one attempt,
+and the progress has a single writer.
 """
 
 from __future__ import annotations
@@ -97,9 +98,10 @@ class Endpoint:
         self._room.set()
 
     async def catch_up(self, outbox: Outbox) -> int:
-        """Try all deliveries that are due, including those of unread alerts. Return when the next retry is due.
+        """Try all deliveries that are due, including those of unread alerts.
 
-        An endpoint whose last attempt has timed out isn't waited for. Raises TallymarkError.
+        Return when the next retry is due. An endpoint whose last attempt has timed out isn't waited for.
+        Raises TallymarkError.
         """
         shared = self._shared
 
@@ -147,8 +149,8 @@ class Endpoint:
     async def finish(self, wait_s: float) -> None:
         """Start no more attempts, let the running ones end, and write the progress. Cancel `run` afterwards.
 
-        The progress is not written if the coordinator has no room for it, or if this webhook has written too much
-        already.
+        The progress is not written if the coordinator has no room for it, or if this webhook has written too
+        much already.
 
         Raises:
             LostError: another instance may be the owner.
@@ -290,10 +292,14 @@ class Endpoint:
         outbox.finish(delivery, outcome, began_ns=began_ns, now_ns=now_ns, rng=shared.rng)
         counters.letters += outbox.letters - letters
 
-    # ------------------------------------------------------------ alerts of deliveries that a former owner began
+    # ------------------------------------------------------------ alerts of deliveries that a former owner
+    # began
 
     def _find_first(self, outbox: Outbox, delivery: Delivery) -> None:
-        """Start reading a delivery's alert. Meanwhile the delivery counts as under way, but takes no attempt's slot."""
+        """Start reading a delivery's alert.
+
+        Meanwhile the delivery counts as under way, but takes no attempt's slot.
+        """
         partition = delivery.place[0]
         queue = self._unread.get(partition)
         if queue is None:

@@ -1,8 +1,8 @@
 """Resolves the host names of webhooks in dedicated threads.
 
-The C library blocks for seconds if a name server doesn't respond. The event loop's default thread pool is small, and other
-parts of the process need it, so lookups have their own threads, in two groups. Names whose last lookup was slow or failed share
-a few threads, so they can't starve the lookups of other names.
+The C library blocks for seconds if a name server doesn't respond. The event loop's default thread pool is
+small, and other parts of the process need it, so lookups have their own threads, in two groups. Names whose
+last lookup was slow or failed share a few threads, so they can't starve the lookups of other names.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class Lookups:
         self._suspect_slots = asyncio.Semaphore(_SUSPECT_LOOKUPS_MAX)
 
     async def find(self, host: str, port: int, *, is_suspect: bool) -> list[AddressInfo]:
-        """Return the addresses of a host. A slot is taken until the lookup ends, even if its caller gives up earlier."""
+        """Return the addresses of a host.
+
+        A slot is taken until the lookup ends, even if its caller gives up earlier.
+        """
         slots = self._suspect_slots if is_suspect else self._slots
         await slots.acquire()
         loop = asyncio.get_running_loop()

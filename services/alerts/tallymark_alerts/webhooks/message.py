@@ -1,10 +1,12 @@
 """Builds a webhook message: the body for an alert, and the headers that authenticate it. Pure.
 
-The headers follow Standard Webhooks (https://www.standardwebhooks.com): the id is the alert's id, the same in every attempt;
-the timestamp is the time of the attempt; the signature is an HMAC-SHA256 over both and the body.
+The headers follow Standard Webhooks (https://www.standardwebhooks.com): the id is the alert's id, the same in
+every attempt; the timestamp is the time of the attempt; the signature is an HMAC-SHA256 over both and the
+body.
 
-Numbers that can exceed 2^53 are decimal strings in every message, because JavaScript and others read JSON numbers as doubles
-and would silently round them. Times are RFC 3339 in UTC, with as many decimals as they need.
+Numbers that can exceed 2^53 are decimal strings in every message, because JavaScript and others read JSON
+numbers as doubles and would silently round them. Times are RFC 3339 in UTC, with as many decimals as they
+need.
 """
 
 from __future__ import annotations

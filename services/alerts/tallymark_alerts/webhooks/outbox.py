@@ -1,12 +1,13 @@
-"""Tracks one webhook's deliveries: which are due, and which changes must be persisted. Pure; callers pass the time.
+"""Tracks one webhook's deliveries: which are due, and which changes must be persisted.
 
-An alert that was read is a **delivery** until the endpoint receives it, or until it is abandoned and becomes a dead letter. A
-partition's position advances as soon as its alerts are read. The persisted record (`unsaved`) therefore lists every unfinished
-delivery, including those in flight and those never attempted. An instance that takes over from that record misses no alert, and
-resends the alerts that were delivered after the record was written.
+Pure; callers pass the time. An alert that was read is a **delivery** until the endpoint receives it, or until
+it is abandoned and becomes a dead letter. A partition's position advances as soon as its alerts are read. The
+persisted record (`unsaved`) therefore lists every unfinished delivery, including those in flight and those
+never attempted. An instance that takes over from that record misses no alert, and resends the alerts that
+were delivered after the record was written.
 
-A new dead letter is `unsaved` until it is written. Until then the record still lists it as a pending delivery, so a takeover in
-between retries it once more instead of losing it.
+A new dead letter is `unsaved` until it is written. Until then the record still lists it as a pending
+delivery, so a takeover in between retries it once more instead of losing it.
 
     take() ──> waiting ── due() ──> in flight ── finish() ──> delivered: forgotten
                   ^                     │  └──> abandoned: a dead letter, `unsaved` until `saved()`
@@ -109,8 +110,8 @@ class Outbox:
                     (entry.partition, entry.position),
                     None,
                     attempts=entry.attempts,
-                    # The times may come from a clock that was ahead. Don't wait for such a time, and don't try for
-                    # longer because of it.
+                    # The times may come from a clock that was ahead. Don't wait for such a time, and don't
+                    # try for longer because of it.
                     first_ns=min(entry.first_ns, now_ns),
                     next_ns=min(entry.next_ns, latest_ns),
                 )
@@ -152,7 +153,10 @@ class Outbox:
                 self._version += 1
 
     def redeliver(self, places: Iterable[Place], letters: int, now_ns: int) -> None:
-        """Try dead letters again as new deliveries. `letters` is the number of written letters that are left."""
+        """Try dead letters again as new deliveries.
+
+        `letters` is the number of written letters that are left.
+        """
         for place in places:
             self._unsaved.pop(place, None)  # the request shows that the letter was written
             delivery = self._deliveries.pop(place, None)
@@ -243,7 +247,10 @@ class Outbox:
     # ------------------------------------------------------------ writing
 
     def unsaved(self) -> Unsaved:
-        """Return the changes to write now. Letters beyond `SAVE_LETTERS_MAX` are still pending deliveries in them."""
+        """Return the changes to write now.
+
+        Letters beyond `SAVE_LETTERS_MAX` are still pending deliveries in them.
+        """
         places = list(self._unsaved)
         writing = {place: self._unsaved[place][0] for place in places[:SAVE_LETTERS_MAX]}
         pending = [delivery.pending() for delivery in self._deliveries.values()]

@@ -1,18 +1,19 @@
 """Webhook ownership: this instance claims, releases and takes over webhooks through keys attached to its lease.
 
-An instance has a lease, with one key that shows that it is alive and an owner key for each of its webhooks. When the instance
-dies or can't renew the lease, the keys are deleted, and its webhooks are **free** for other instances. The instance with the
-fewest webhooks claims first: an instance waits one step longer for each instance that has fewer, checks again, and claims a
-few. An instance with more than its share releases one webhook at a time, after writing the webhook's progress, so that newer
-instances get their share.
+An instance has a lease, with one key that shows that it is alive and an owner key for each of its webhooks.
+When the instance dies or can't renew the lease, the keys are deleted, and its webhooks are **free** for other
+instances. The instance with the fewest webhooks claims first: an instance waits one step longer for each
+instance that has fewer, checks again, and claims a few. An instance with more than its share releases one
+webhook at a time, after writing the webhook's progress, so that newer instances get their share.
 
-Each instance records in its key whether it is cut off from some partition's leader. If it is and another instance isn't, it
-claims no webhooks, and after a while releases those that it owns. If all instances are cut off, or the partition has no leader,
-webhooks keep their owners, and the alerts of the other partitions are delivered.
+Each instance records in its key whether it is cut off from some partition's leader. If it is and another
+instance isn't, it claims no webhooks, and after a while releases those that it owns. If all instances are cut
+off, or the partition has no leader, webhooks keep their owners, and the alerts of the other partitions are
+delivered.
 
-The coordinator decides each claim, which requires that the webhook exists and its owner key doesn't. After that, every progress
-write is conditional on that exact owner key. When the lease is lost, all deliveries stop before the instance requests a new
-lease.
+The coordinator decides each claim, which requires that the webhook exists and its owner key doesn't. After
+that, every progress write is conditional on that exact owner key. When the lease is lost, all deliveries stop
+before the instance requests a new lease.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ CLAIM_STEP_S: Final = 0.1  # the time by which an instance lets each one with fe
 CLAIMS_MAX: Final = 16  # webhooks claimed at a time
 GIVE_UP_INTERVAL_S: Final = 0.5
 FINISH_S: Final = 5.0  # how long running attempts may take when a webhook is given up, or the instance stops
-# An instance gives up its webhooks if it has been cut off for so long while another one isn't. If no instance can
-# reach a leader, the last one notices it no later than that after the first.
+# An instance gives up its webhooks if it has been cut off for so long while another one isn't. If no instance
+# can reach a leader, the last one notices it no later than that after the first.
 BEHIND_S: Final = 15.0
 _POLL_S: Final = 2.0  # between two checks of the reached leaders
 _RETRY_S: Final = 0.5
@@ -184,7 +185,8 @@ class Owners:
         lives = 0
         while not self._is_closing:
             lives += 1
-            # The keys of a lost lease may exist for a while. Under a new name they count as another instance's.
+            # The keys of a lost lease may exist for a while. Under a new name they count as another
+            # instance's.
             self._instance = f"{self._life}.{lives}"
             try:
                 await self._keeper.grant()
@@ -228,7 +230,8 @@ class Owners:
         revision = await self._coordinator.put(instance_key(self._instance), value, lease=self._keeper.lease)
         if cut_off and not self._is_cut_off:
             _log.warning(
-                "the leader of partition %d can't be reached: webhooks are left to instances that reach all leaders, if "
+                "the leader of partition %d can't be reached: webhooks are left to instances that reach all "
+                "leaders, if "
                 "there are any",
                 cut_off[0],
             )
@@ -262,7 +265,8 @@ class Owners:
                     if before:
                         await asyncio.sleep(before * CLAIM_STEP_S * (1 + self._rng.random()))
                         free = [one for one in free if self.owners.is_free(one)]
-                    # Claim only a random part of the free webhooks, because other instances claim at the same time.
+                    # Claim only a random part of the free webhooks, because other instances claim at the same
+                    # time.
                     count = min(-(-len(free) // len(instances | {self._instance})), CLAIMS_MAX)
                     await self._claim(lease, self._rng.sample(free, count))
                 elif self._surplus():
@@ -307,7 +311,8 @@ class Owners:
     async def _claim(self, lease: int, webhook_ids: list[str]) -> None:
         revisions = await _all(self._claim_one(lease, one) for one in webhook_ids)
         if any(revisions):
-            # Endpoints start when their keys are seen. So a claim whose answer was lost needs no code of its own.
+            # Endpoints start when their keys are seen. So a claim whose answer was lost needs no code of its
+            # own.
             await self.owners.wait_revision(max(revisions))
             self._changed.set()
         elif webhook_ids:

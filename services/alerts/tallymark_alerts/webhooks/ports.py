@@ -21,7 +21,10 @@ class AlertReader(Protocol):
         limit: int,
         wait_s: float,
     ) -> AlertsBatch:
-        """Return the next matching alerts from these positions on; None: from now on. `next` names every partition."""
+        """Return the next matching alerts from these positions on; None: from now on.
+
+        `next` names every partition.
+        """
         ...
 
     async def alert(self, partition: int, position: int) -> AlertRecord | None:

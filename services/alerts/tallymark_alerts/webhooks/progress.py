@@ -1,12 +1,12 @@
 """Reads and writes one webhook's progress in the coordinator, on behalf of the webhook's owner.
 
-Every write is a transaction that requires this instance's owner key and the progress from the previous write. The progress
-therefore has a single writer: neither an owner that lost its lease nor the owner's own delayed write can undo anything. The
-same transaction writes dead letters and deletes redelivery requests.
+Every write is a transaction that requires this instance's owner key and the progress from the previous write.
+The progress therefore has a single writer: neither an owner that lost its lease nor the owner's own delayed
+write can undo anything. The same transaction writes dead letters and deletes redelivery requests.
 
-`write_quota` decides when the next write is allowed; until then the outbox accumulates changes. Redelivery requests don't wait
-for a write: the outbox gets them at once (`grant`), and the coordinator keeps them until a progress record that includes their
-deliveries is written.
+`write_quota` decides when the next write is allowed; until then the outbox accumulates changes. Redelivery
+requests don't wait for a write: the outbox gets them at once (`grant`), and the coordinator keeps them until
+a progress record that includes their deliveries is written.
 """
 
 from __future__ import annotations
@@ -81,7 +81,9 @@ class ProgressWriter:
         self._paid_ns = 0  # until when the written bytes are paid
 
     async def load(self) -> Progress:
-        """Return the progress that the last owner wrote. It can't change, because this instance has the owner key.
+        """Return the progress that the last owner wrote.
+
+        It can't change, because this instance has the owner key.
 
         Raises:
             LostError: the webhook has no progress, because it is being deleted.
@@ -152,8 +154,8 @@ class ProgressWriter:
             if not outbox.is_unsaved and not asked:
                 return
             unsaved = outbox.unsaved()
-            # A letter and the request to redeliver it never exist together, so the transaction deletes the request
-            # first.
+            # A letter and the request to redeliver it never exist together, so the transaction deletes the
+            # request first.
             asked.sort(key=lambda item: place_of(item.key) not in unsaved.letters)
             asked = asked[:_REQUESTS_MAX]
             operations, paid_ns = self._operations(unsaved, asked)

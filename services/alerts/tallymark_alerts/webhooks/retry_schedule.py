@@ -1,14 +1,15 @@
 """The retry schedule of webhooks: when a delivery is retried, and when it is abandoned. Pure.
 
-An attempt ends in an `Outcome`. 2xx means delivered. 410 means that the endpoint is permanently gone, and pauses the webhook.
-After any other outcome the delivery is retried. The delay starts at `first_ns` (the setting `webhook_retry_s`), doubles with
-each attempt up to `most_ns`, and gets up to 20% of jitter added. Retries continue until `total_ns` have passed since the first
-attempt. The last attempt is made at the very end of that time; if it fails too, the delivery becomes a dead letter.
+An attempt ends in an `Outcome`. 2xx means delivered. 410 means that the endpoint is permanently gone, and
+pauses the webhook. After any other outcome the delivery is retried. The delay starts at `first_ns` (the
+setting `webhook_retry_s`), doubles with each attempt up to `most_ns`, and gets up to 20% of jitter added.
+Retries continue until `total_ns` have passed since the first attempt. The last attempt is made at the very
+end of that time; if it fails too, the delivery becomes a dead letter.
 
-The Standard Webhooks specification ("Delivery success and failure") asks senders to throttle after 429, 502 and 504, and to
-honour `Retry-After`. 503 is treated the same way, because RFC 9110 (section 15.6.4) defines it as an overload. `Throttle`
-decides how long the endpoint gets no messages after such a response. Any other response with `Retry-After` delays only its own
-message.
+The Standard Webhooks specification ("Delivery success and failure") asks senders to throttle after 429, 502
+and 504, and to honour `Retry-After`. 503 is treated the same way, because RFC 9110 (section 15.6.4) defines
+it as an overload. `Throttle` decides how long the endpoint gets no messages after such a response. Any other
+response with `Retry-After` delays only its own message.
 """
 
 from __future__ import annotations
@@ -113,8 +114,8 @@ class Throttle:
 
     Attributes:
         until_ns: nothing is sent before this time.
-        is_on: whether no message was delivered since the last throttling answer. Then one message at a time is enough
-            to try.
+        is_on: whether no message was delivered since the last throttling answer. Then one message at a time
+            is enough to try.
     """
 
     __slots__ = ("_in_a_row", "_noted_ns", "until_ns")
@@ -176,5 +177,8 @@ class Schedule(msgspec.Struct, frozen=True):
         return max(min(now_ns + delay_ns, end_ns), now_ns + wait_ns)
 
     def latest_ns(self, now_ns: int) -> int:
-        """Return the latest time that a next attempt can have. A later time comes from a clock that was wrong."""
+        """Return the latest time that a next attempt can have.
+
+        A later time comes from a clock that was wrong.
+        """
         return now_ns + int(self.most_ns * (1 + _JITTER))

@@ -1,12 +1,13 @@
 """Posts to an endpoint over HTTP, with limits on time, bytes and connections, and only to validated addresses.
 
-Each webhook has its own client session, so that no endpoint can exhaust another's connections. The host name is resolved for
-each connection; simultaneous connections share one lookup. All of its addresses must be public, and each socket checks its
-address again (`socket_factory`), so a second lookup can't lead elsewhere. Certificates are verified against the system's
-certificate authorities. The client follows no redirects and uses no cookies or proxies.
+Each webhook has its own client session, so that no endpoint can exhaust another's connections. The host name
+is resolved for each connection; simultaneous connections share one lookup. All of its addresses must be
+public, and each socket checks its address again (`socket_factory`), so a second lookup can't lead elsewhere.
+Certificates are verified against the system's certificate authorities. The client follows no redirects and
+uses no cookies or proxies.
 
-The response status is parsed independently of the HTTP client (`_Connection`): the client rejects a response with an oversized
-or malformed header, but an endpoint that responded 2xx has still received the message.
+The response status is parsed independently of the HTTP client (`_Connection`): the client rejects a response
+with an oversized or malformed header, but an endpoint that responded 2xx has still received the message.
 """
 
 from __future__ import annotations
@@ -203,7 +204,10 @@ class HttpSender:
             return Exchange(self._outcome_of(error))
 
     async def post(self, headers: dict[str, str], body: bytes) -> Outcome:
-        """Post a body once. A failure is an outcome, too, and nothing that follows a status changes the outcome."""
+        """Post a body once.
+
+        A failure is an outcome, too, and nothing that follows a status changes the outcome.
+        """
         return (await self.exchange(headers, body)).outcome
 
     async def exchange(self, headers: dict[str, str], body: bytes) -> Exchange:
@@ -271,8 +275,8 @@ class HttpSender:
         trace.on_connection_reuseconn.append(_on_reuse)
         connector = _Connector(
             limit=self._connections,
-            # Lookups are cached for no time, but simultaneous connections share one. So a name whose server is silent
-            # holds one thread, however many messages wait for it.
+            # Lookups are cached for no time, but simultaneous connections share one. So a name whose server
+            # is silent holds one thread, however many messages wait for it.
             use_dns_cache=True,
             ttl_dns_cache=0,
             resolver=_Resolver(self._lookups, allow_private=self._allow_private),
@@ -290,7 +294,10 @@ class HttpSender:
         return self._session
 
     def _make_socket(self, info: AddressInfo) -> socket.socket:
-        """Make the socket for an address that is about to be connected to. This is the last check of the address."""
+        """Make the socket for an address that is about to be connected to.
+
+        This is the last check of the address.
+        """
         family, kind, proto, _, address = info
         check_address(str(address[0]), allow_private=self._allow_private)
         return socket.socket(family, kind, proto)

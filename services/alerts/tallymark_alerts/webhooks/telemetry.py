@@ -67,7 +67,8 @@ DATABASE_QUOTA = Family(
     "gauge",
     "Quota of the coordinator's database.",
 )
-# 1 usually, less where the coordinator's database is nearly full, 0 where no progress is written (`write_quota`).
+# 1 usually, less where the coordinator's database is nearly full, 0 where no progress is written
+# (`write_quota`).
 SHARE = Family(
     "tallymark_webhook_progress_share",
     "gauge",

@@ -1,18 +1,18 @@
 """Limits the bytes per hour that all webhooks of a cluster write to the coordinator. Pure.
 
-etcd keeps every value ever written until it compacts its history. Once its database reaches its quota (2 GiB by default) it
-refuses every change, even a lease grant, so no store can lead. The progress of failing webhooks could fill the database: one
-record holds 26 bytes for each of up to 1,000 pending deliveries, and is rewritten as attempts finish. With 35 webhooks that
-each write once a second, that is 3 GB an hour.
+etcd keeps every value ever written until it compacts its history. Once its database reaches its quota (2 GiB
+by default) it refuses every change, even a lease grant, so no store can lead. The progress of failing
+webhooks could fill the database: one record holds 26 bytes for each of up to 1,000 pending deliveries, and is
+rewritten as attempts finish. With 35 webhooks that each write once a second, that is 3 GB an hour.
 
-Each webhook therefore gets an equal share of `WRITTEN_BYTES_PER_HOUR`. A write is **paid** for by waiting: the next write is
-delayed until the share covers the bytes of the previous write, and includes all changes up to then. The time at which all
-writes are paid for is stored in the progress itself (`Progress.paid_ns`), so it passes to each new owner of the webhook. The
-limit holds for any number of instances and takeovers.
+Each webhook therefore gets an equal share of `WRITTEN_BYTES_PER_HOUR`. A write is **paid** for by waiting:
+the next write is delayed until the share covers the bytes of the previous write, and includes all changes up
+to then. The time at which all writes are paid for is stored in the progress itself (`Progress.paid_ns`), so
+it passes to each new owner of the webhook. The limit holds for any number of instances and takeovers.
 
-With hourly compaction etcd keeps up to two hours of history, which is at most 128 MiB of progress. If the database is nearly
-full, webhooks write less, and finally nothing (`share_of`). A new owner then resends the deliveries made since the last write,
-and loses none.
+With hourly compaction etcd keeps up to two hours of history, which is at most 128 MiB of progress. If the
+database is nearly full, webhooks write less, and finally nothing (`share_of`). A new owner then resends the
+deliveries made since the last write, and loses none.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import Final
 from tallymark_runtime.coordinator import Delete, Put, Size
 
 WRITTEN_BYTES_PER_HOUR: Final = 64 * 1024 * 1024
-# An instance that gives up a webhook writes its progress once more, ahead of time by this much at most. That is at
-# most a sixth of an hour's bytes, however often owners change.
+# An instance that gives up a webhook writes its progress once more, ahead of time by this much at most. That
+# is at most a sixth of an hour's bytes, however often owners change.
 AHEAD_NS: Final = 600 * 10**9
 _HOUR_NS: Final = 3_600 * 10**9
 PAID_MOST_NS: Final = _HOUR_NS  # from now; a later time comes from a clock that was ahead

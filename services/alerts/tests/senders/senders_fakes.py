@@ -82,7 +82,8 @@ class MemoryUsage:
         # The report log's events by account and hour, then by id.
         self._entries: dict[tuple[int, int], dict[Any, tuple[Event, int]]] = defaultdict(dict)
         self._voided: dict[int, list[int]] = defaultdict(list)  # hours of voided events
-        # Results of `_sums_of`, by account and range of a day or more. Each change forgets the ranges that it lies in.
+        # Results of `_sums_of`, by account and range of a day or more. Each change forgets the ranges that it
+        # lies in.
         self._known: dict[int, dict[tuple[int, int], Any]] = defaultdict(dict)
         self.corrections = Corrections()
         self.listed: dict[Any, Event] = {}  # the entries of the list of uninvoiced reports, by id
@@ -304,8 +305,8 @@ class MemoryOutlet:
     """The way to a `StripeAccount`, with faults.
 
     Attributes:
-        fault: returns what happens to the next request: "" nothing; "refused" no connection; "before" and "after" the answer is lost or
-            a 500, though Stripe hasn't, or has, taken the event.
+        fault: returns what happens to the next request: "" nothing; "refused" no connection; "before" and
+            "after" the answer is lost or a 500, though Stripe hasn't, or has, taken the event.
         sent: the reports of all attempts.
     """
 

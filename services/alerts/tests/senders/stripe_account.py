@@ -1,4 +1,6 @@
-"""The stand-in for Stripe on a bad day: rate limits, locks, short pages, reports that it rejects later, and broken connections."""
+"""The stand-in for Stripe on a bad day: rate limits, locks, short pages, reports that it rejects later, and
+broken connections.
+"""
 
 from __future__ import annotations
 
@@ -154,7 +156,9 @@ class StripeAccount:
             del known[customer]
 
     def _error_reports(self, asked: dict[str, str]) -> tuple[int, bytes]:
-        """List what was rejected: a report for each ten seconds and kind of error, with some of the identifiers. Pages have two each."""
+        """List what was rejected: a report for each ten seconds and kind of error, with some of the
+        identifiers. Pages have two each.
+        """
         windows: dict[tuple[int, str], list[str]] = defaultdict(list)
         for identifier, (time_ns, code) in self.rejected.items():
             windows[time_ns // SECOND // 10 * 10, code].append(identifier)
@@ -229,8 +233,8 @@ class StripeServer:
     """The account behind a loopback address. Use it as `async with`.
 
     Attributes:
-        fault: returns what happens to the next report: "" nothing; "before" and "after" the connection breaks before, or after, Stripe
-            has taken the event; "500" the answer is that, and the event is taken.
+        fault: returns what happens to the next report: "" nothing; "before" and "after" the connection breaks
+            before, or after, Stripe has taken the event; "500" the answer is that, and the event is taken.
         faults: how many there were.
     """
 

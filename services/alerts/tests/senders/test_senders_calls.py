@@ -1,4 +1,6 @@
-"""Calls about senders that come late: they change only what nobody else has changed since their callers gave up."""
+"""Calls about senders that come late: they change only what nobody else has changed since their callers gave
+up.
+"""
 
 from __future__ import annotations
 

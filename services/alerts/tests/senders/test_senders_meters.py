@@ -13,7 +13,9 @@ from .stripe_account import METER, SAMPLES, meter
 
 
 def scene_of(customer: str, *meters: dict[str, Any]) -> Scene:
-    """Return a scene with some usage of one account, which another program's errors hide where Stripe rejects it later."""
+    """Return a scene with some usage of one account, which another program's errors hide where Stripe rejects
+    it later.
+    """
     scene = Scene()
     scene.account.looks_later = True
     scene.account.customers = {"cus_right"}

@@ -1,4 +1,6 @@
-"""A month of usage with late events reaches Stripe exactly once, whatever happens to the sender and to Stripe's answers."""
+"""A month of usage with late events reaches Stripe exactly once, whatever happens to the sender and to
+Stripe's answers.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +155,9 @@ async def prove(seed: int, *, is_corrected: bool = False, has_typos: bool = Fals
 
 @pytest.mark.parametrize("seed", range(12))
 def test_a_month_reaches_stripe_exactly_once(seed: int) -> None:
-    """The sums on both sides are equal for each customer and hour, after kills, lost answers, refusals and rate limits."""
+    """The sums on both sides are equal for each customer and hour, after kills, lost answers, refusals and
+    rate limits.
+    """
     run_virtual(prove(seed))
 
 

@@ -61,7 +61,10 @@ def test_usage_before_the_end_of_a_period_is_reported_at_once(renews: bool) -> N
 def test_an_hour_that_is_reported_late_has_two_parts_as_well(
     report_time: str, times: tuple[int, int]
 ) -> None:
-    """As where no sender ran at half past. Each part has a time within its own period, whichever people chose."""
+    """As where no sender ran at half past.
+
+    Each part has a time within its own period, whichever people chose.
+    """
 
     async def run() -> None:
         scene = scene_of(report_time=report_time)

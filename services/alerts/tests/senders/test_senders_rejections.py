@@ -49,7 +49,10 @@ def expected(scene: Scene, hours: int) -> dict[tuple[str, int], int]:
 
 @pytest.mark.parametrize(("missing", "hours", "others"), [(1, 1, 1), (1, 40, 1), (60, 3, 60)])
 def test_usage_of_a_wrong_customer_is_shown_and_sent_again(missing: int, hours: int, others: int) -> None:
-    """Stripe names few of the rejected reports. Nothing is sent again before the customer is another one, by no process."""
+    """Stripe names few of the rejected reports.
+
+    Nothing is sent again before the customer is another one, by no process.
+    """
 
     async def run() -> None:
         scene = scene_of(missing, hours, others)

@@ -1,4 +1,6 @@
-"""The runs of a sender, one fault at a time: usage, report log and Stripe in memory, and hours in virtual time."""
+"""The runs of a sender, one fault at a time: usage, report log and Stripe in memory, and hours in virtual
+time.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +109,10 @@ async def test_an_endpoint_that_cannot_be_reached_for_days_leaves_nothing_unclea
 
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_a_report_without_an_answer_for_a_day_waits_for_a_person(is_taken: bool) -> None:
-    """Stripe may have forgotten its identifier. Other accounts go on; and the account does, once a person has looked."""
+    """Stripe may have forgotten its identifier.
+
+    Other accounts go on; and the account does, once a person has looked.
+    """
 
     async def run() -> None:
         scene = Scene()

@@ -1,8 +1,8 @@
 """Backfills a new meter, because OpenMeter's meters also count events from before their creation.
 
-Tallymark stores only events that some metric counts, and only the fields which that metric needs. A new meter of a known event
-type therefore counts all events of an existing metric, or its creation is refused: with only some of the events its totals would
-be wrong but look right.
+Tallymark stores only events that some metric counts, and only the fields which that metric needs. A new meter
+of a known event type therefore counts all events of an existing metric, or its creation is refused: with only
+some of the events its totals would be wrong but look right.
 """
 
 from __future__ import annotations
@@ -101,7 +101,10 @@ _Months = list[Counter[int]]  # how many events a metric has by the start of the
 
 
 async def _months(context: ApiContext, schemas: list[MetricSchema]) -> dict[str, _Months]:
-    """Return how many events each metric has in each month. They are counted twice, as events go on coming in."""
+    """Return how many events each metric has in each month.
+
+    They are counted twice, as events go on coming in.
+    """
     period = Period(0, context.now_ns() - _SETTLED_NS)
 
     async def count(code: str) -> Counter[int]:
@@ -138,7 +141,9 @@ def _has_all(other: MetricSchema, schema: MetricSchema) -> bool:
 
 
 async def fill(context: ApiContext, schema: MetricSchema) -> None:
-    """Have a metric count the earlier events of its source, if it doesn't yet. A repeated call goes on where one has failed.
+    """Have a metric count the earlier events of its source, if it doesn't yet.
+
+    A repeated call goes on where one has failed.
 
     Raises:
         InvalidRequestError: raw events were dropped. The metric is deleted again.
@@ -158,7 +163,8 @@ async def fill(context: ApiContext, schema: MetricSchema) -> None:
 
 def _refused(schema: MetricSchema, cause: str) -> InvalidRequestError:
     return InvalidRequestError(
-        f"{schema.code!r} would have to count earlier events of its type, {cause}. To count only new events, create it "
+        f"{schema.code!r} would have to count earlier events of its type, {cause}. To count only new events, "
+        "create it "
         "with POST /v1/metrics and a `source`"
     )
 

@@ -1,8 +1,9 @@
 """Distinguishes identical points from two Node.js processes from a retried export. Pure.
 
-The JavaScript SDK gives its process no identity, and its timestamps have millisecond precision, so two processes of a service can
-send identical bytes. Their exports arrive at the same time on separate connections. A retry arrives after the exporter's backoff
-of about a second, or after the first connection closed.
+The JavaScript SDK gives its process no identity, and its timestamps have millisecond precision, so two
+processes of a service can send identical bytes. Their exports arrive at the same time on separate
+connections. A retry arrives after the exporter's backoff of about a second, or after the first connection
+closed.
 """
 
 from __future__ import annotations

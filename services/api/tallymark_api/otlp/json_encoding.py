@@ -1,4 +1,7 @@
-"""Parses OTLP's JSON encoding into a protobuf message. Protobuf's own `ParseDict` is about twenty times slower."""
+"""Parses OTLP's JSON encoding into a protobuf message.
+
+Protobuf's own `ParseDict` is about twenty times slower.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,8 @@ _NEEDED: Final = (
 def read_into(request: Any, body: bytes) -> None:
     """Fill an empty request from a body. Raises ProblemError, ValueError, TypeError and RecursionError.
 
-    The request is filled item by item, because one call for all of it would hold the interpreter's lock for too long.
+    The request is filled item by item, because one call for all of it would hold the interpreter's lock for
+    too long.
     """
     decoded = _decoder(request.DESCRIPTOR).decode(body)
     check_item_count(_count(decoded))
@@ -71,7 +75,10 @@ def _decoder(descriptor: Any) -> msgspec.json.Decoder[Any]:
 
 
 def _struct(descriptor: Any, made: dict[Any, Any]) -> Any:
-    """Return the struct for a type of message. It accepts a field by its name in JSON, and by its name in protobuf."""
+    """Return the struct for a type of message.
+
+    It accepts a field by its name in JSON, and by its name in protobuf.
+    """
     if descriptor in made:
         return made[descriptor]
     fields = [field for field in descriptor.fields if field.name in _NEEDED]

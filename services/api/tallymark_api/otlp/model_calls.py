@@ -1,7 +1,8 @@
 """Extracts token usage from spans, counting each model call once however many spans report it. Pure.
 
-Frameworks repeat the tokens of model calls on an agent's span, and two instrumentations may each create a span for the same call.
-Agent and tool spans therefore don't count, and neither does a span whose usage is the sum of its children's usage.
+Frameworks repeat the tokens of model calls on an agent's span, and two instrumentations may each create a
+span for the same call. Agent and tool spans therefore don't count, and neither does a span whose usage is the
+sum of its children's usage.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from tallymark_protocol.model import OTLP_PREFIX
 SPAN_TOKENS: Final = f"{OTLP_PREFIX}spans:gen_ai.usage"  # the type of the tokens that spans report
 USAGE_PATHS: Final = "$.gen_ai.usage."  # the beginning of the paths of a span's usage
 OPERATION: Final = "$.gen_ai.operation.name"
-# The operations of the semantic conventions that are no call of a model. Instrumentations may make up names for those that are.
+# The operations of the semantic conventions that are no call of a model. Instrumentations may make up names
+# for those that are.
 _NO_MODEL_CALLS: Final = frozenset(
     {"create_agent", "invoke_agent", "invoke_workflow", "execute_tool", "plan", "retrieval"}
 )
@@ -83,7 +85,10 @@ class Span(NamedTuple):
         ]
 
     def is_model_call(self, source: EventSource) -> bool:
-        """Return whether the span is a call of a model. A source that chooses operations decides that by itself."""
+        """Return whether the span is a call of a model.
+
+        A source that chooses operations decides that by itself.
+        """
         return OPERATION in source.where or self.whole.at(OPERATION) not in _NO_MODEL_CALLS
 
 
@@ -108,7 +113,10 @@ def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
 
 
 class Children:
-    """The usage of the latest spans, by their parents. A child ends before its parent, and may come in an earlier export."""
+    """The usage of the latest spans, by their parents.
+
+    A child ends before its parent, and may come in an earlier export.
+    """
 
     def __init__(self) -> None:
         self._by_parent: OrderedDict[bytes, dict[bytes, int | Decimal]] = OrderedDict()

@@ -1,6 +1,7 @@
 """Extracts the data points from a metrics export, and the spans with token counts from a traces export. Pure.
 
-The work is linear in the size of an export: a resource is read once for all its scopes, and a scope once for all its points.
+The work is linear in the size of an export: a resource is read once for all its scopes, and a scope once for
+all its points.
 """
 
 from __future__ import annotations
@@ -93,9 +94,10 @@ class Instrument(NamedTuple):
     origin: Origin
 
     def points(self, type_name: str, wanted: Container[str], accounts: Collection[str]) -> Iterator[Point]:
-        """Iterate over the points, with the `wanted` attributes. `type_name` is the instrument's name as a source has it.
+        """Iterate over the points, with the `wanted` attributes.
 
-        A point that has nothing at any path in `accounts` can't count, and gets no identity, which is most of the work.
+        `type_name` is the instrument's name as a source has it. A point that has nothing at any path in
+        `accounts` can't count, and gets no identity, which is most of the work.
         """
         kind, data = self.kind, self.data
         is_delta = kind not in {"gauge", "summary"} and data.aggregation_temporality == _DELTA
@@ -133,7 +135,10 @@ def check_item_count(count: int) -> None:
 
 
 def counted(request: Any, *, is_metrics: bool) -> Generator[None, None, None]:
-    """Count the resources, scopes, instruments, points and spans of an export, in steps. Raises ProblemError if they are too many."""
+    """Count the resources, scopes, instruments, points and spans of an export, in steps.
+
+    Raises ProblemError if they are too many.
+    """
     count = 0
 
     def taken(items: Any) -> Any:
@@ -195,7 +200,10 @@ def bounded(attributes: Any) -> Any:
 
 
 def _value(value: Any) -> Any:
-    """Return a float as a program prints it. A text that no event can have is cut, and stays too long: many points may share it."""
+    """Return a float as a program prints it.
+
+    A text that no event can have is cut, and stays too long: many points may share it.
+    """
     if isinstance(value, str):
         return value[: PROPERTY_VALUE_BYTES_MAX + 1]
     return Decimal(repr(value)) if isinstance(value, float) else value

@@ -1,4 +1,7 @@
-"""Records OTLP points that weren't counted or may be miscounted. Exporters log little, so the screens show these warnings. Pure."""
+"""Records OTLP points that weren't counted or may be miscounted.
+
+Exporters log little, so the screens show these warnings. Pure.
+"""
 
 from __future__ import annotations
 

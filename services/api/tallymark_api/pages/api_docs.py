@@ -52,7 +52,8 @@ def _operation(method: str, path: str, operation: dict[str, Any]) -> str:
         f"<p>{label}: {text}</p>" for label, text in zip(("Takes", "Answers"), named, strict=True) if text
     )
     return (
-        f"<section><h2><b>{method.upper()}</b> <code>{escape(path)}</code></h2><p>{escape(operation['summary'])}. "
+        f"<section><h2><b>{method.upper()}</b> "
+        f"<code>{escape(path)}</code></h2><p>{escape(operation['summary'])}. "
         f"{escape(operation.get('description', ''))}</p>{f'<table>{rows}</table>' if rows else ''}{links}</section>"
     )
 

@@ -1,7 +1,7 @@
 """Serves the static files of the screens and of the usage component, which use only the routes of this API.
 
-The content security policy lets browsers load resources only from this server, and blocks markup injected through text. Only the
-customer's page can be framed by other sites, and only if the operator allows it.
+The content security policy lets browsers load resources only from this server, and blocks markup injected
+through text. Only the customer's page can be framed by other sites, and only if the operator allows it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Encodes and decodes pagination cursors: opaque strings that callers pass back to get the next page. Pure."""
+"""Encodes and decodes pagination cursors: opaque strings that callers pass back to get the next page.
+
+Pure.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Parses the body of `POST /v1/events`: one event, an array, or one event per line. Pure.
 
-An invalid event is refused individually, with its position. The whole request is refused only if the body isn't JSON.
+An invalid event is refused individually, with its position. The whole request is refused only if the body
+isn't JSON.
 """
 
 from __future__ import annotations
@@ -119,8 +120,8 @@ def check_count(count: int) -> None:
 class DerivedIds:
     """The ids of events without one, in a request with an `Idempotency-Key`.
 
-    An id is made from the key, the event's content, and its number among equal events: so a repeated request has the same
-    ids, and the second of two equal events counts.
+    An id is made from the key, the event's content, and its number among equal events: so a repeated request
+    has the same ids, and the second of two equal events counts.
     """
 
     def __init__(self, key: str) -> None:

@@ -1,7 +1,8 @@
 """Splits a long JSON array into smaller arrays, so that decoding never blocks the event loop for long. Pure.
 
-Decoding 16 MiB at once would stall all other requests for a second. This module finds the commas between the array's entries
-without decoding them. Each piece ends at such a comma, so an error inside an entry is found when its piece is decoded.
+Decoding 16 MiB at once would stall all other requests for a second. This module finds the commas between the
+array's entries without decoding them. Each piece ends at such a comma, so an error inside an entry is found
+when its piece is decoded.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ _STEPS[list(b"]}")] = -1
 
 
 def json_pieces(body: bytes, *, is_batch: bool = True) -> Generator[None, None, list[bytes]]:
-    """Return a body in pieces: a long array of events as shorter ones, anything else as it is. Yields between steps.
+    """Return a body in pieces: a long array of events as shorter ones, anything else as it is.
 
-    `is_batch` says whether an array is one of events.
+    Yields between steps. `is_batch` says whether an array is one of events.
 
     Raises:
         ProblemError: the body has too many events, or one of them too many values.

@@ -1,6 +1,7 @@
 """Keeps one SDK client for each key that makes changes.
 
-The client's connections identify the key, so the audit log records the key and operations run with its rights.
+The client's connections identify the key, so the audit log records the key and operations run with its
+rights.
 """
 
 from __future__ import annotations

@@ -103,14 +103,18 @@ class LongAnswers:
             self._slots.release(caller)
 
     def check_room(self, caller: Hashable, body: Pieces) -> None:
-        """Refuse an answer that is long, but didn't wait for its turn, where too many are being read. Raises BackpressureError."""
+        """Refuse an answer that is long, but didn't wait for its turn, where too many are being read.
+
+        Raises BackpressureError.
+        """
         if body.size > limits.LONG_BYTES and not self.has_room(caller):
             raise BackpressureError("too many large responses are being read")
 
     def has_room(self, caller: Hashable) -> bool:
         """Return whether a caller may have a further long answer.
 
-        An answer's size is known only once it is made, so a caller may exceed its half. That excess stops only that caller.
+        An answer's size is known only once it is made, so a caller may exceed its half. That excess stops
+        only that caller.
         """
         half = limits.UNREAD_BYTES_MAX // 2
         total = sum(min(size, half) for size in self._unread.values())

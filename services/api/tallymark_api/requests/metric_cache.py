@@ -56,7 +56,10 @@ class MetricCache:
         return None if record is None else (await self._units.read(record)).schema
 
     def known_feature_of(self, metric: str) -> Feature | None:
-        """Return the feature on which a metric draws, as far as this process knows. A changed feature is another object."""
+        """Return the feature on which a metric draws, as far as this process knows.
+
+        A changed feature is another object.
+        """
         return self._features.drawn_on_by(metric)
 
     async def feature_of(self, metric: str) -> Feature | None:
@@ -76,7 +79,9 @@ class MetricCache:
         return None if feature is None or feature.unit is None else feature.unit.name
 
     async def counting(self, kind: str, *, is_caught_up: bool = False) -> list[MetricSchema]:
-        """Return the metrics that count events of a type. Without any the coordinator is asked, unless the caller has just caught up.
+        """Return the metrics that count events of a type.
+
+        Without any the coordinator is asked, unless the caller has just caught up.
 
         Raises:
             UnavailableError: the coordinator can't be reached.
@@ -105,7 +110,10 @@ class MetricCache:
         return [other for other, source in self._sources.of_metrics() if source.metric == code]
 
     async def second_metrics(self, codes: Container[str]) -> list[MetricSchema]:
-        """Return those of some metrics that count another one's events, each with its source. Raises as `lookup`."""
+        """Return those of some metrics that count another one's events, each with its source.
+
+        Raises as `lookup`.
+        """
         sources = [(code, source) for code, source in self._sources.of_metrics() if code in codes]
         return [
             msgspec.structs.replace(schema, source=source)

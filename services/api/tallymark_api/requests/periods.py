@@ -22,7 +22,10 @@ async def billed_period(
     account: int | str | None,
     latest: dt.date | None = None,
 ) -> PeriodLike:
-    """Return the period as `period_of` does, with months from the billing day on. Raises InvalidRequestError."""
+    """Return the period as `period_of` does, with months from the billing day on.
+
+    Raises InvalidRequestError.
+    """
     period, day = period_of(params, latest), params.billing_day
     if day is None:
         return period
@@ -63,7 +66,8 @@ async def listed_range(
         return period
     if metric is None:
         raise InvalidRequestError(
-            "dates and periods depend on a metric's time zone: name the metric, or give instants such as 2026-11-01T00:00:00Z"
+            "dates and periods depend on a metric's time zone: name the metric, or give instants such as "
+            "2026-11-01T00:00:00Z"
         )
     period = await billed_period(client, params, metric, account)
     with with_right_to_read():

@@ -1,7 +1,8 @@
 """Defines `Route`: an endpoint's path, request and response types, rules and handler.
 
-The rules say who may call the route, how many bytes and values a body may contain, which responses are short, and how a retry is
-recognised. The service enforces them before the handler runs, so a handler can't forget them.
+The rules say who may call the route, how many bytes and values a body may contain, which responses are short,
+and how a retry is recognised. The service enforces them before the handler runs, so a handler can't forget
+them.
 """
 
 from __future__ import annotations
@@ -142,8 +143,10 @@ class Permit(NamedTuple):
         accounts: returns which accounts a request concerns.
         metrics: returns which metrics a request concerns.
         for_customers: whether customer tokens cover the requests.
-        also: raises NotAllowedError for a caller whose rights don't suffice otherwise, before the body is read.
-        reads: reads the body, where only that shows what the request concerns. `accounts` and `metrics` are not asked then.
+        also: raises NotAllowedError for a caller whose rights don't suffice otherwise, before the body is
+            read.
+        reads: reads the body, where only that shows what the request concerns. `accounts` and `metrics` are
+            not asked then.
     """
 
     rights: tuple[Right, ...]

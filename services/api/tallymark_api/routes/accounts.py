@@ -30,7 +30,10 @@ class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def list_accounts(context: ApiContext, call: Call) -> Answer:
-    """Return a page of named accounts. The page of a search may be short, or empty, though more pages follow."""
+    """Return a page of named accounts.
+
+    The page of a search may be short, or empty, though more pages follow.
+    """
     params: AccountParams = call.params
     is_wanted, size = name_test(params.search), limits.SHORT_PAGE if params.search else params.limit
     accounts: list[NamedAccount] = []

@@ -100,7 +100,8 @@ async def bounded(rows: AsyncIterator[AccountTotal]) -> AsyncIterator[AccountTot
         accounts.add(row.account_id)
         if len(accounts) > ACCOUNTS_MAX:
             raise InvalidRequestError(
-                f"over {ACCOUNTS_MAX:,} accounts have usage, too many to compare here: use `tallymark bills export`"
+                f"over {ACCOUNTS_MAX:,} accounts have usage, too many to compare here: use `tallymark bills "
+                "export`"
             )
         yield row
 

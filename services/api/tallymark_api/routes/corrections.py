@@ -26,7 +26,10 @@ _TIMEOUT: Final = limits.CALL_SECONDS
 
 
 class EventChoice(PeriodParams, frozen=True, kw_only=True):
-    """A selection of events in a time range. They are voided, unless `value`, `factor` or `properties` say how to amend them."""
+    """A selection of events in a time range.
+
+    They are voided, unless `value`, `factor` or `properties` say how to amend them.
+    """
 
     account: Annotated[str | None, Meta(description="null: all accounts.")]
     where: Annotated[

@@ -44,7 +44,10 @@ _UNKNOWN: Final = "it doesn't exist, or the key doesn't cover it"
 
 
 class ViewParams(AccountParams, frozen=True, kw_only=True):
-    """The query parameters of `/v1/customer-view`. With `features` or `metrics`, only the named ones are shown."""
+    """The query parameters of `/v1/customer-view`.
+
+    With `features` or `metrics`, only the named ones are shown.
+    """
 
     features: Annotated[
         str | None, Meta(description="Comma-separated codes. Default: those that the account has or uses.")
@@ -168,7 +171,10 @@ class _ViewReader:
         )
 
     async def _unless_refused(self, reading: Awaitable[T], code: str = "") -> T | None:
-        """Return a part of the view; None if it is refused, such as by retention. With a code, note the reason."""
+        """Return a part of the view; None if it is refused, such as by retention.
+
+        With a code, note the reason.
+        """
         try:
             return await reading
         except (InvalidRequestError, NotFoundError, NotAllowedError) as error:
@@ -270,7 +276,8 @@ class _ViewReader:
         schemas = await self._schemas(bills)
         billing = await self._client.accounts.billing(self._account, at=self._at_ns)
         if billing is None:
-            # Each metric has the calendar month of its own zone. The middle of a month is in it for all zones.
+            # Each metric has the calendar month of its own zone. The middle of a month is in it for all
+            # zones.
             zone = schemas[0].time_zone if schemas else "UTC"
             period = month_of(self._at_ns, transitions(zone))
             earlier_ns, later_ns = period.start_ns - 15 * _DAY_NS, period.end_ns + 15 * _DAY_NS

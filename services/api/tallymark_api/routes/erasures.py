@@ -71,7 +71,8 @@ ROUTES = [
         body=NewErasure,
         repeats=Repeats.HARMLESS,  # a second erasure changes nothing, and a kept answer would be out of date
         description=(
-            "Permanently removes the account's name, and the ids and properties of its events. Its totals are kept under its "
+            "Permanently removes the account's name, and the ids and properties of its events. Its totals "
+            "are kept under its "
             "number. 202: the cluster is still clearing its files. 200: no data remains."
         ),
     ),

@@ -1,4 +1,7 @@
-"""`GET /v1/events`: lists an account's stored events, page by page. Also has helpers that other list routes share."""
+"""`GET /v1/events`: lists an account's stored events, page by page.
+
+Also has helpers that other list routes share.
+"""
 
 from __future__ import annotations
 

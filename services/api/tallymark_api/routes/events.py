@@ -1,8 +1,11 @@
-"""`POST /v1/events`: ingests events. The status is chosen so that even a naive client draws the right conclusion.
+"""`POST /v1/events`: ingests events.
+
+The status is chosen so that even a naive client draws the right conclusion.
 
 200   every event is in the log, from this request or an earlier one
 422   the listed events are refused, and all others are in the log
-429, 503   the outcome is unknown: retry the whole request. Events with ids, or with an `Idempotency-Key`, count once
+429, 503   the outcome is unknown: retry the whole request. Events with ids, or with an `Idempotency-Key`,
+           count once
 """
 
 from __future__ import annotations
@@ -93,7 +96,10 @@ async def store(context: ApiContext, call: Call) -> Answer:
 async def store_events(
     context: ApiContext, call: Call, sent: SentEvents
 ) -> tuple[int, int, list[RefusedEvent]]:
-    """Store events, some at a time: others have their turn in between. Return how many are new and duplicates, and the refused ones."""
+    """Store events, some at a time: others have their turn in between.
+
+    Return how many are new and duplicates, and the refused ones.
+    """
     events, places, refused, _, can_repeat = sent
     unlogged = [*refused]  # the log has the other refused events, with their reasons
     stored = duplicates = 0
@@ -123,8 +129,8 @@ async def store_events(
 async def _read(context: ApiContext, call: Call, content_type: str, key: str) -> Reading:
     """Return a request's events as the SDK takes them, and what storing them needs.
 
-    A long body is read in pieces. The decoded documents end with each: kept until the answer, those of all requests in flight would
-    fill the processor's caches, and each event would take half as long again.
+    A long body is read in pieces. The decoded documents end with each: kept until the answer, those of all
+    requests in flight would fill the processor's caches, and each event would take half as long again.
     """
     reader = Reader(context, call, key)
     has_clouds = has_cloud_lines(call.body, content_type)
@@ -189,13 +195,15 @@ class Reader:
         events, places = self.events, self.places
         code, schema = "", None
         for index, item in given:
-            # A derived id also for events that are refused below: the ids of the others must not depend on that.
+            # A derived id also for events that are refused below: the ids of the others must not depend on
+            # that.
             identifier = item.id if item.id is not _ABSENT else None if ids is None else ids.next(item)
             if item.metric != code or schema is None:
                 code = item.metric
                 schema = schemas[code] if code in schemas else await self._lookup(code)
             if schema is None:
-                # A gateway may know a metric that was created a moment ago, but the event's value can't be read without it.
+                # A gateway may know a metric that was created a moment ago, but the event's value can't be
+                # read without it.
                 text = f"no metric has the code {code!r:.80}: create it first"
                 self.refused.append(
                     refused_event(before + index, "unknown_metric", text, code, item.account, item.id)
@@ -259,7 +267,8 @@ async def _counted(
 ) -> tuple[list[tuple[int, NewEvent]], list[RefusedEvent], set[str]]:
     """Return what CloudEvents count, for each metric that names their type; and these metrics' codes.
 
-    A caller whose key doesn't cover all of these metrics is refused, and hears nothing of what the others look for.
+    A caller whose key doesn't cover all of these metrics is refused, and hears nothing of what the others
+    look for.
     """
     events, refused = clouds
     found = []
@@ -348,7 +357,8 @@ def _answer(stored: int, duplicates: int, refused: list[RefusedEvent], counted: 
 def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Problem:
     """Return the problem of a request whose events are not all known to be stored; `is_begun`: earlier ones of it are.
 
-    Only 429 and 503 leave open what is stored, so a request of which anything may be stored gets no other status.
+    Only 429 and 503 leave open what is stored, so a request of which anything may be stored gets no other
+    status.
     """
     found = problem_of(error)
     receipt = error.receipt
@@ -384,16 +394,20 @@ _STORING: Final = Route(
     finishes=True,
     repeats=Repeats.BY_IDS,
     description=(
-        "The body is one event, an array, or one event per line (`application/x-ndjson`). 200: every event is in the "
-        "log. 422: the listed events are refused, each for the `metric` that it names, and all others are in the log. "
+        "The body is one event, an array, or one event per line (`application/x-ndjson`). 200: every event "
+        "is in the "
+        "log. 422: the listed events are refused, each for the `metric` that it names, and all others are in "
+        "the log. "
         "429 and 503: retry the whole request; events count once if they have ids or the request has an "
-        "`Idempotency-Key` header. CloudEvents 1.0 are also accepted, in all three modes; each metric's `source` selects "
+        "`Idempotency-Key` header. CloudEvents 1.0 are also accepted, in all three modes; each metric's "
+        "`source` selects "
         "the events that it counts."
     ),
 )
 ROUTES = [
     _STORING,
-    # Generators of clients fail on an operation with several types of bodies, so CloudEvents have an operation of their own.
+    # Generators of clients fail on an operation with several types of bodies, so CloudEvents have an
+    # operation of their own.
     _STORING._replace(
         path="/v1/cloudevents",
         summary="Store CloudEvents",

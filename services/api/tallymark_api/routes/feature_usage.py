@@ -20,7 +20,10 @@ from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
 class MonthsParams(RangeParams, frozen=True, kw_only=True):
-    """The query parameters of `/v1/feature-usage`. The period selects the account's billing months that end in it."""
+    """The query parameters of `/v1/feature-usage`.
+
+    The period selects the account's billing months that end in it.
+    """
 
     account: str
     feature: str

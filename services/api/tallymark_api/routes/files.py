@@ -1,7 +1,8 @@
-"""`/v1/files`: previews and loads usage files. This module determines the rights that an upload needs, and manages its loads.
+"""`/v1/files`: previews and loads usage files.
 
-A worker process reads the file and stores its events (`uploads.usage_files`). The API process changes metrics and loads itself,
-so that these changes stop when the request ends.
+This module determines the rights that an upload needs, and manages its loads. A worker process reads the file
+and stores its events (`uploads.usage_files`). The API process changes metrics and loads itself, so that these
+changes stop when the request ends.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
 
 
 def _needs(call: Call, found: FileRead) -> list[Need]:
-    """Return what storing a file's events needs. Events of a load need the right that changes it, and no other."""
+    """Return what storing a file's events needs.
+
+    Events of a load need the right that changes it, and no other.
+    """
     metrics = [metric.metric for metric in found.look.metrics]
     if call.params.load is not None:
         return [Need((Right.MANAGE,), metrics=metrics)]
@@ -110,7 +114,10 @@ async def load_file(context: ApiContext, call: Call) -> Answer:
 
 
 async def _store(reader: FileReader, order: FileToLoad) -> FileStored:
-    """Have the reader store its file's events. Raises ProblemError, which says that the failure has undone nothing."""
+    """Have the reader store its file's events.
+
+    Raises ProblemError, which says that the failure has undone nothing.
+    """
     try:
         stored: FileStored = await reader.ask(order, seconds=limits.FILE_LOAD_SECONDS)
     except ProblemError as error:
@@ -127,8 +134,10 @@ def _mark(call: Call) -> str:
 
 
 _FILE: Final = (
-    "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, optionally compressed, at most 16 MiB. "
-    "Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set the named "
+    "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, optionally compressed, at most 16 "
+    "MiB. "
+    "Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set the "
+    "named "
     "`parameter` to one of the `choices`."
 )
 _LOADING: Final = Permit(SENDERS, reads=read_file)
@@ -147,7 +156,8 @@ ROUTES = [
         media="application/octet-stream",
         takes_bytes=True,
         description=(
-            f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were loaded before count "
+            f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were "
+            "loaded before count "
             "once. 422: the rows listed by line number are refused, and all others are in the log."
         ),
     ),

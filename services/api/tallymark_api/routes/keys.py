@@ -69,7 +69,10 @@ class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenOut(msgspec.Struct, frozen=True):
-    """A customer token. It reads the totals of one account, and is valid only as long as the key that issued it."""
+    """A customer token.
+
+    It reads the totals of one account, and is valid only as long as the key that issued it.
+    """
 
     token: str
 
@@ -131,7 +134,8 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
     account = values.account(wanted.account)
     if not call.key_digest:
         raise NotAllowedError(
-            "a customer token must be issued by a key: send a key with the right `read` as `Authorization: Bearer tm_…`"
+            "a customer token must be issued by a key: send a key with the right `read` as `Authorization: "
+            "Bearer tm_…`"
         )
     token = await context.client.keys.token(
         account,

@@ -67,7 +67,10 @@ class VersionOut(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A load. Send its events with `code` as their metric. Querying that metric returns the totals of this load only."""
+    """A load.
+
+    Send its events with `code` as their metric. Querying that metric returns the totals of this load only.
+    """
 
     name: str
     metric: str
@@ -219,7 +222,8 @@ ROUTES = [
         _MANAGING,
         body=NewLoad,
         description=(
-            "Events sent with the load's `code` as their metric are stored, and count for the metric once the load is "
+            "Events sent with the load's `code` as their metric are stored, and count for the metric once "
+            "the load is "
             "applied. Repeating the request resumes a load that is still staged."
         ),
     ),
@@ -233,7 +237,8 @@ ROUTES = [
         body=VersionToApply,
         may_lack_body=True,
         description=(
-            "From then on all totals include the load, which replaces its earlier version. 404: the requested version was "
+            "From then on all totals include the load, which replaces its earlier version. 404: the "
+            "requested version was "
             "replaced by a later version."
         ),
     ),

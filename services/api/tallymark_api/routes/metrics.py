@@ -136,8 +136,10 @@ ROUTES = [
         body=Metric,
         bytes_max=limits.BODY_BYTES_MAX,
         description=(
-            "You can append thresholds and dimension values to their lists, and set the description, `retain_raw_days` and "
-            "(only once) `decimals`. `decimals` also applies to earlier events: with 2, a total of 1400 becomes 14."
+            "You can append thresholds and dimension values to their lists, and set the description, "
+            "`retain_raw_days` and "
+            "(only once) `decimals`. `decimals` also applies to earlier events: with 2, a total of 1400 "
+            "becomes 14."
         ),
     ),
     Route(

@@ -24,7 +24,8 @@ from tallymark_runtime.admission.connections import AdmittedConnection
 from tallymark_runtime.system.clock import TestClock
 
 _UNDER_WAY: Final = math.inf
-# The parser gets bytes up to the first blank line between these two positions, so few pipelined requests wait parsed.
+# The parser gets bytes up to the first blank line between these two positions, so few pipelined requests wait
+# parsed.
 _PARSED_BYTES_MIN: Final = 512
 _PARSED_BYTES_MAX: Final = 16 * 1024
 # With these headers, few bytes can take long to read.
@@ -85,13 +86,15 @@ class HttpConnection(asyncio.Protocol):
         identify: sets the caller of a request.
         connections: the open connections, which this one joins and leaves.
         date: of the responses.
-        handle_at_once: may answer a complete request with `respond`, which saves its task, and returns whether it has.
+        handle_at_once: may answer a complete request with `respond`, which saves its task, and returns
+            whether it has.
 
     Attributes:
         connected: whether the connection is open.
-        quiet_since: when the connection was made, or its last request answered, on the loop's clock; infinity while a request
-            is in progress.
-        task: that of the request in progress. It is cancelled when the client disconnects, unless the request `finishes`.
+        quiet_since: when the connection was made, or its last request answered, on the loop's clock; infinity
+            while a request is in progress.
+        task: that of the request in progress. It is cancelled when the client disconnects, unless the request
+            `finishes`.
     """
 
     def __init__(
@@ -159,8 +162,9 @@ class HttpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Answer the requests that have arrived (RFC 9112, 9.6), then close.
 
-        A client that has closed its socket looks the same until it is sent something, and its request must be cancelled. Every
-        response begins with the same bytes, so these are sent ahead one by one, until the client's machine resets the connection.
+        A client that has closed its socket looks the same until it is sent something, and its request must be
+        cancelled. Every response begins with the same bytes, so these are sent ahead one by one, until the
+        client's machine resets the connection.
         """
         self._has_eof = True
         if self._request is None or not self._request.is_complete:
@@ -217,7 +221,10 @@ class HttpConnection(asyncio.Protocol):
             self.control_flow()
 
     def control_flow(self) -> None:
-        """Count what is buffered. Pause reading while requests wait or a body isn't read, and resume it afterwards."""
+        """Count what is buffered.
+
+        Pause reading while requests wait or a body isn't read, and resume it afterwards.
+        """
         parser, request = self._parser, self._request
         is_full = bool(parser.requests) or (
             parser.incomplete is not None and len(parser.incomplete.unread or b"") > _UNREAD_BYTES_MAX
@@ -310,7 +317,10 @@ class HttpConnection(asyncio.Protocol):
             self._advance()
 
     async def _finish(self, request: Request) -> None:
-        """Wait until the client reads the response. Discard the rest of a refused body, or its sender would get a reset."""
+        """Wait until the client reads the response.
+
+        Discard the rest of a refused body, or its sender would get a reset.
+        """
         request.unread = None
         self.control_flow()
         with contextlib.suppress(TimeoutError):

@@ -182,7 +182,10 @@ class Executor:
     async def _answer_signed(
         self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
     ) -> Answer:
-        """Answer a request that anybody may send. The handler refuses a wrong signature without waiting for anything."""
+        """Answer a request that anybody may send.
+
+        The handler refuses a wrong signature without waiting for anything.
+        """
         params, filters = checked.params(request.query())
         context = await self._connected()
         body = await self._body(connection, request, checked.route.bytes_max)

@@ -1,8 +1,9 @@
 """`/v1/gate/METRIC`: answers the sub-request of a proxy, by taking one unit for the account that a header names (ADR 55).
 
-A proxy may pass on its customer's method, path, query and headers. The gate therefore reads only the headers `Tallymark-…` below, and
-is no entry of the route table, whose requests are validated as a whole. A page of another site can't set these headers without a
-preflight, which the gate refuses, so the customer's `Origin` does no harm.
+A proxy may pass on its customer's method, path, query and headers. The gate therefore reads only the headers
+`Tallymark-…` below, and is no entry of the route table, whose requests are validated as a whole. A page of
+another site can't set these headers without a preflight, which the gate refuses, so the customer's `Origin`
+does no harm.
 """
 
 from __future__ import annotations
@@ -63,7 +64,10 @@ def show_proxys_key(request: Request) -> None:
 
 
 class Faults:
-    """Reports the faults of proxies' configurations. A proxy passes 401 and 403 on, and its customer would take them for its own fault."""
+    """Reports the faults of proxies' configurations.
+
+    A proxy passes 401 and 403 on, and its customer would take them for its own fault.
+    """
 
     def __init__(self) -> None:
         self._quiet_until_ns = 0
@@ -87,7 +91,10 @@ class Faults:
 
 
 class _Terms(NamedTuple):
-    """What the gate has worked out for a sub-request. It holds for an equal one, until `until_ns`, while the key's rights and the feature stay."""
+    """What the gate has worked out for a sub-request.
+
+    It holds for an equal one, until `until_ns`, while the key's rights and the feature stay.
+    """
 
     grants: Grants
     feature: Feature
@@ -102,9 +109,9 @@ class Gate:
 
     Args:
         context: of the API.
-        client: a node's client with no caller's rights, which takes for all proxies. It connects at its first call. If it has no
-            outbox, the server decides each take, and nothing is allowed in an outage: a take that waited in memory would be lost
-            with the process.
+        client: a node's client with no caller's rights, which takes for all proxies. It connects at its first
+            call. If it has no outbox, the server decides each take, and nothing is allowed in an outage: a
+            take that waited in memory would be lost with the process.
         monotonic_ns: the time.
     """
 
@@ -118,7 +125,8 @@ class Gate:
         self._queues = GateQueues()
         self._has_outbox = client._track_options.outbox is not None
         self._monotonic_ns = monotonic_ns
-        # By account and feature: until when the entry holds, and all that the account has in its window, if that is known.
+        # By account and feature: until when the entry holds, and all that the account has in its window, if
+        # that is known.
         self._quotas: dict[tuple[int | str, str], tuple[int, int | None]] = {}
         self._from_shares: dict[tuple[object, ...], _Terms] = {}  # the sub-requests that a share has answered
 
@@ -196,7 +204,10 @@ class Gate:
         )
 
     async def _ask(self, take: TakeRequest, otherwise: bool, timeout: float) -> Taken:
-        """Have the cluster decide a take. It may refuse because of this gate's own shares, which then go back first."""
+        """Have the cluster decide a take.
+
+        It may refuse because of this gate's own shares, which then go back first.
+        """
         ask = self._client._take_beside_shares if self._has_outbox else self._client._take_one
         return await ask(take, otherwise, timeout)
 
@@ -229,7 +240,10 @@ class Gate:
         return _line(b"RateLimit", terms.feature.code, b"r", taken.left // terms.cost, seconds)
 
     async def _quota(self, account: int | str, feature: str, left: int) -> int | None:
-        """Return all that an account has in its window. One request asks the server, and the others use the last answer meanwhile."""
+        """Return all that an account has in its window.
+
+        One request asks the server, and the others use the last answer meanwhile.
+        """
         subject, now_ns = (account, feature), self._monotonic_ns()
         until_ns, quota = self._quotas.get(subject, (0, None))
         if now_ns >= until_ns or (quota is not None and quota < left):
@@ -307,7 +321,10 @@ def _no_feature(code: str) -> Exception:
 
 
 def _line(header: bytes, policy: str, key: bytes, count: int, seconds: int | None = None) -> bytes:
-    """Return a header of draft-ietf-httpapi-ratelimit-headers. The codes of features and caps need no escapes."""
+    """Return a header of draft-ietf-httpapi-ratelimit-headers.
+
+    The codes of features and caps need no escapes.
+    """
     reset = b"" if seconds is None else b";t=%d" % seconds
     return b'%b: "%b";%b=%d%b\r\n' % (header, policy.encode(), key, min(count, _NUMBER_MAX), reset)
 

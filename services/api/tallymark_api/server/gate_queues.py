@@ -1,7 +1,7 @@
 """Bounds the takes of each account that the gate has the cluster decide at once.
 
-Without the bound, an account with thousands of connections would delay every take by more than the gate's timeout. The gate would
-take that for an outage, and allow them all.
+Without the bound, an account with thousands of connections would delay every take by more than the gate's
+timeout. The gate would take that for an outage, and allow them all.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class GateQueues:
         self._refusals: dict[Hashable, tuple[Taken, float]] = {}
 
     async def decide(self, subject: Hashable, ask: Ask, *, otherwise: bool) -> Taken:
-        """Make a take when its turn comes. Takes with an equal subject are interchangeable. Raises as `ask`."""
+        """Make a take when its turn comes.
+
+        Takes with an equal subject are interchangeable. Raises as `ask`.
+        """
         if (queue := self._queues.get(subject)) is None:
             queue = self._queues[subject] = _Queue()
         queue.takes += 1
@@ -67,7 +70,8 @@ class GateQueues:
         began = asyncio.get_running_loop().time()
         refusal, until = self._refusals.get(subject, (None, 0.0))
         refusal = refusal if began < until else None
-        # One timeout may come from a burst that has stalled this process. After a second one, the queue stops waiting.
+        # One timeout may come from a burst that has stalled this process. After a second one, the queue stops
+        # waiting.
         is_outage = queue.silent_since is not None and began - queue.silent_since >= 2 * limits.GATE_SECONDS
         timeout = 0.0 if is_outage and has_waited else limits.GATE_SECONDS
         taken = await ask(otherwise and refusal is None, timeout)

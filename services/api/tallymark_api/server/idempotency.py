@@ -1,13 +1,15 @@
 """Stores responses so that retries with the same `Idempotency-Key` get them again, for requests that aren't idempotent by content.
 
-The coordinator keeps the responses for a day, in a fixed number of slots. Each response is encrypted with what only the caller
-knows: the idempotency key, the credential and the request's content. A secret in a response is therefore hidden from other
-callers, and from anyone who reads the coordinator's disk.
+The coordinator keeps the responses for a day, in a fixed number of slots. Each response is encrypted with
+what only the caller knows: the idempotency key, the credential and the request's content. A secret in a
+response is therefore hidden from other callers, and from anyone who reads the coordinator's disk.
 
-Before a request is executed, a seed is stored in its slot: random bytes from which the request derives its ids and secrets. If
-the request is interrupted, a retry gets the same seed and finds what the first attempt created.
+Before a request is executed, a seed is stored in its slot: random bytes from which the request derives its
+ids and secrets. If the request is interrupted, a retry gets the same seed and finds what the first attempt
+created.
 
-A full slot drops the oldest response of the caller that has the most bytes in it, so one caller can't push out those of others.
+A full slot drops the oldest response of the caller that has the most bytes in it, so one caller can't push
+out those of others.
 """
 
 from __future__ import annotations
@@ -153,7 +155,10 @@ class KeptAnswers:
         return answer
 
     async def _try_to_change(self, request: _Request, kept: _Kept | None) -> None:
-        """Change what is known of a request that was executed. Where that fails, a repeat is executed as after a cut."""
+        """Change what is known of a request that was executed.
+
+        Where that fails, a repeat is executed as after a cut.
+        """
         try:
             await self._change(request, lambda _: kept)
         except TallymarkError as error:

@@ -1,4 +1,7 @@
-"""Checks `Host` and `Origin`. Browser requests must come from the server's pages, or from allowed sites with a customer token."""
+"""Checks `Host` and `Origin`.
+
+Browser requests must come from the server's pages, or from allowed sites with a customer token.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,8 @@ class Origins(NamedTuple):
             raise problem(403, "foreign_origin", "requests from pages of other sites are refused")
         if origin is None or (authority := origin.partition("://")[2]) == host:
             return {}
-        # A proxy may have replaced `Host`. The browser then vouches that the page is from the address that it has called.
+        # A proxy may have replaced `Host`. The browser then vouches that the page is from the address that it
+        # has called.
         if request.headers.get("Sec-Fetch-Site") == "same-origin" and _name_to_check(authority) in {
             None,
             *self.hosts,

@@ -1,7 +1,8 @@
 """Authorises requests. The API checks its callers itself, because the cluster trusts the API as a node.
 
-The service calls `check_rights` before it reads a body, and `check` before a handler runs; `tallymark.connections.delegation`
-checks the calls that the handler makes. Errors from the cluster pass through `without_others` before they reach the caller.
+The service calls `check_rights` before it reads a body, and `check` before a handler runs;
+`tallymark.connections.delegation` checks the calls that the handler makes. Errors from the cluster pass
+through `without_others` before they reach the caller.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from tallymark_protocol.rules.access import (
 
 
 def check_rights(grants: Grants, permit: Permit) -> None:
-    """Refuse a caller whose key covers no request of a route, whatever the body says. Raises NotAllowedError."""
+    """Refuse a caller whose key covers no request of a route, whatever the body says.
+
+    Raises NotAllowedError.
+    """
     if grants is EVERYTHING:
         return
     check_right(grants, *permit.rights)
@@ -37,7 +41,9 @@ def check_rights(grants: Grants, permit: Permit) -> None:
 
 
 async def read_and_check(context: ApiContext, call: Call, permit: Permit) -> Call:
-    """Refuse a request that its caller's key doesn't cover. Return the request, with what the permit has read in its body.
+    """Refuse a request that its caller's key doesn't cover.
+
+    Return the request, with what the permit has read in its body.
 
     Raises:
         NotAllowedError: the message says what is missing.
@@ -76,7 +82,8 @@ async def _check_accounts(context: ApiContext, grants: Grants, need: Need, codes
         raise NotAllowedError("the key is bound to accounts, and this request concerns others as well")
     for account in need.accounts:  # the first strange name ends the request, before the others are asked for
         if isinstance(account, str) and account.isascii() and account.isdecimal():
-            # The answer to a question would tell the caller whether the number is that of another customer's name.
+            # The answer to a question would tell the caller whether the number is that of another customer's
+            # name.
             account = int(account)
         number = await context.client.account_number(account) if isinstance(account, str) else account
         check_accounts(grants, [number])
@@ -97,7 +104,8 @@ def without_others(
     found = problem_of(error)
     if isinstance(found.events, msgspec.UnsetType):
         return found
-    # An event that is missing from another metric is missing from the covered metric whose events that one counts.
+    # An event that is missing from another metric is missing from the covered metric whose events that one
+    # counts.
     events = [
         event
         for event in found.events

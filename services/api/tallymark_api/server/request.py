@@ -34,7 +34,8 @@ class Request:
         raw_query: what follows the `?`, with its percent escapes.
         keeps_alive: whether the connection takes another request after this one.
         expects_invitation: whether the client waits for `100 Continue` before it sends the body.
-        finishes: whether the request continues when its client disconnects, provided that the body has arrived.
+        finishes: whether the request continues when its client disconnects, provided that the body has
+            arrived.
         unread: the bytes of the body that have arrived and aren't read yet; None once the body is discarded.
         is_complete: whether the whole body has arrived.
         fault: why the rest of the body will never arrive; "" if it may.
@@ -123,7 +124,9 @@ class Request:
         await self._arrival
 
     async def read(self, on_progress: Callable[[int], None]) -> bytes:
-        """Wait for the body, and decompress it. `on_progress` gets its size so far: as sent or decompressed, whichever is more.
+        """Wait for the body, and decompress it.
+
+        `on_progress` gets its size so far: as sent or decompressed, whichever is more.
 
         Raises:
             BodyError: the body is malformed.

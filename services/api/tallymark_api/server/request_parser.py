@@ -178,7 +178,10 @@ class RequestParser:
 
 
 def _path_of(target: str, headers: CIMultiDict[str]) -> str:
-    """Return the path and query of `*`, or of a URL as a proxy gets it. The URL's host replaces `Host` (RFC 9112, 3.2.2)."""
+    """Return the path and query of `*`, or of a URL as a proxy gets it.
+
+    The URL's host replaces `Host` (RFC 9112, 3.2.2).
+    """
     if (url := _URL.fullmatch(target)) is None:
         return "/"
     headers["Host"] = url["host"]

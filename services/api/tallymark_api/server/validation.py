@@ -68,7 +68,10 @@ class CheckedRoute:
             ) from None
 
     def document(self, body: bytes, headers: Mapping[str, str]) -> Any:
-        """Return the document of a body; None where the route reads the body itself. Either way its values are bounded."""
+        """Return the document of a body; None where the route reads the body itself.
+
+        Either way its values are bounded.
+        """
         most = self.route.values_max
         if most is not None and len(body) > most and self.route.values_in(body, headers) > most:
             raise problem(413, "too_large", f"the body has over {most} values: send less at once")

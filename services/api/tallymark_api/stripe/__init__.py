@@ -1,1 +1,4 @@
-"""Keeps subscriptions and credit packs equal to Stripe's. Only `library` imports Stripe's library, and only if a key is set."""
+"""Keeps subscriptions and credit packs equal to Stripe's.
+
+Only `library` imports Stripe's library, and only if a key is set.
+"""

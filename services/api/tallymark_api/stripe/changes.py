@@ -60,7 +60,10 @@ def is_plain_renewal(event: Event, upgraded_s: int) -> bool:
 
 
 def _time_of(before: Subscription, after: Subscription, created_s: int) -> int:
-    """Return from when an update holds. Stripe renews a subscription and ends a trial some time after they are due."""
+    """Return from when an update holds.
+
+    Stripe renews a subscription and ends a trial some time after they are due.
+    """
     if after.period_start > before.period_start:
         return after.period_start
     if before.status == "trialing" != after.status and after.trial_end:
@@ -69,7 +72,10 @@ def _time_of(before: Subscription, after: Subscription, created_s: int) -> int:
 
 
 def _merged(fields: dict[str, Any], former: dict[str, Any]) -> dict[str, Any]:
-    """Return an object with its former values. A nested object lists only its changed fields, and an array is whole."""
+    """Return an object with its former values.
+
+    A nested object lists only its changed fields, and an array is whole.
+    """
     return fields | {
         name: _merged(fields[name], value)
         if isinstance(value, dict) and isinstance(fields.get(name), dict)
@@ -79,7 +85,10 @@ def _merged(fields: dict[str, Any], former: dict[str, Any]) -> dict[str, Any]:
 
 
 def _subscription_in(fields: dict[str, Any]) -> Subscription:
-    """Return a subscription. API versions before 2025-03-31 have the period on the subscription, not on its items."""
+    """Return a subscription.
+
+    API versions before 2025-03-31 have the period on the subscription, not on its items.
+    """
     period = {name: fields[name] for name in _PERIOD if name in fields}
     items = fields["items"] | {"data": [period | item for item in fields["items"]["data"]]}
     return msgspec.convert(fields | {"items": items}, Subscription)

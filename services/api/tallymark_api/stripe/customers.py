@@ -33,7 +33,10 @@ _SKEW_S: Final = 2  # that a change waits for our clock to reach Stripe's
 
 
 class _History(NamedTuple):
-    """What Stripe says of one customer. The changes were read first, so no change is newer than its subscription."""
+    """What Stripe says of one customer.
+
+    The changes were read first, so no change is newer than its subscription.
+    """
 
     changes: list[Change]
     subscriptions: Sequence[Subscription]
@@ -87,8 +90,8 @@ class Customers:
     ) -> list[Mismatch]:
         """Make a customer's accounts equal, and return what still differs. Raises TallymarkError.
 
-        `listed` are all customers' subscriptions from an earlier list. They may be outdated, so they only spare the fetch
-        if nothing is to be written.
+        `listed` are all customers' subscriptions from an earlier list. They may be outdated, so they only
+        spare the fetch if nothing is to be written.
         """
         if listed is not None and (found := await self._unwritten(customer, listed)) is not None:
             return found
@@ -131,7 +134,8 @@ class Customers:
             async with self._locks.setdefault(account, asyncio.Lock()):
                 try:
                     payers = self._payers_of(self._directory.unerased(account), customer)
-                    # With several customers, another one's comparison may have applied a newer fetch meanwhile.
+                    # With several customers, another one's comparison may have applied a newer fetch
+                    # meanwhile.
                     histories = (
                         {one: (await self._fetch(one))[0] for one in payers}
                         if payers != [customer]
@@ -140,13 +144,17 @@ class Customers:
                     found += await self._follow(account, histories, may_fetch_again=may_fetch_again)
                 except MismatchError as error:
                     found.append(error.mismatch)
-        # The changes keep their times for the day on which the customer has its account, and the price its plan.
+        # The changes keep their times for the day on which the customer has its account, and the price its
+        # plan.
         if not waits and not _has_unknown_price(found):
             self._feed.mark_followed(history.changes)
         return _own(found, customer)
 
     async def _fetch(self, customer: str) -> tuple[_History, list[Mismatch]]:
-        """Fetch a customer, and link its new subscriptions. Also return the mismatches of those that find no account."""
+        """Fetch a customer, and link its new subscriptions.
+
+        Also return the mismatches of those that find no account.
+        """
         changes = self._feed.changes_of(customer)
         subscriptions = await self._reader.subscriptions(customer)
         states = [*(state for one in changes for state in (one.before, one.after) if state), *subscriptions]
@@ -158,7 +166,10 @@ class Customers:
     async def _follow(
         self, account: int, histories: Mapping[str, _History], *, may_fetch_again: bool
     ) -> list[Mismatch]:
-        """Give an account the changes of its customers, and then their present state. `histories` are by precedence."""
+        """Give an account the changes of its customers, and then their present state.
+
+        `histories` are by precedence.
+        """
         payers, now_s = list(histories), self._now_s()
         own = [
             one for each in histories.values() for one in each.subscriptions if self._belongs(one, account)
@@ -220,7 +231,10 @@ class Customers:
         return [one.customer for one in self._links.of(account)] or [customer]
 
     def _belongs(self, subscription: Subscription, account: int) -> bool:
-        """Return whether a subscription counts for an account. A subscription that gives no plan needs no link."""
+        """Return whether a subscription counts for an account.
+
+        A subscription that gives no plan needs no link.
+        """
         linked = self._links.subscriptions_of(subscription.customer)
         return (
             linked[subscription.id] == account
@@ -232,7 +246,10 @@ class Customers:
         return bool(target_of([subscription], subscription.created, self._rules()).terms)
 
     async def _choose_payer(self, account: int, own: Sequence[Subscription], rules: Rules) -> None:
-        """Map an account to its first customer with a live subscription. A customer that never subscribed stays."""
+        """Map an account to its first customer with a live subscription.
+
+        A customer that never subscribed stays.
+        """
         now_s, mapped = self._now_s(), self._directory.customers.get(account, rules.payers[0])
         live = {one.customer for one in own if state_of(one, now_s, rules) == "live"}
         payer = next((one for one in rules.payers if one in live), mapped)
@@ -257,7 +274,10 @@ class Customers:
         }
 
     async def _apply(self, account: int, step: Step, customer: str) -> int:
-        """Make a call, and return from when it holds. If raw events are gone, that is the earliest possible instant."""
+        """Make a call, and return from when it holds.
+
+        If raw events are gone, that is the earliest possible instant.
+        """
         if step.action != "schedule_end" and 0 < (ahead_s := (step.time_s or 0) - self._now_s()) <= _SKEW_S:
             await asyncio.sleep(ahead_s)  # or a window would end at the anchor, a moment after the change
         is_dated = step.time_s is not None and (
@@ -272,7 +292,8 @@ class Customers:
                 raise
             await self._call(account, step, earliest_ns)
             text = (
-                f"the change of the plan {step.terms.plan!r} on {rfc3339(when_ns)} holds from {rfc3339(earliest_ns)}, "
+                f"the change of the plan {step.terms.plan!r} on {rfc3339(when_ns)} holds from "
+                f"{rfc3339(earliest_ns)}, "
                 "because earlier raw events are gone: check the bills between these times"
             )
             await self._notices.add(Mismatch("late_change", text, customer, account))
@@ -351,7 +372,8 @@ class Customers:
             for plan in dict.fromkeys(one.terms.plan for one in _unexplained(steps)):
                 if group_of(self._directory.by_code[plan]) in followed:
                     text = (
-                        f"a change of the plan {plan!r} holds from {rfc3339(self._now_s() * SECOND_NS)}, because no "
+                        f"a change of the plan {plan!r} holds from {rfc3339(self._now_s() * SECOND_NS)}, "
+                        "because no "
                         "event of Stripe has its time: check the bill"
                     )
                     await self._notices.add(Mismatch("late_change", text, payers[0], account))
@@ -372,7 +394,10 @@ def _unexplained(steps: list[Step]) -> list[Step]:
 
 
 def _never_subscribed(account: int, ours: Ours) -> list[Mismatch]:
-    """Return the mismatches of an account whose customer has no subscription. Stripe keeps the cancelled ones too."""
+    """Return the mismatches of an account whose customer has no subscription.
+
+    Stripe keeps the cancelled ones too.
+    """
     text = "the account has the plan {!r} from Stripe, but this customer never had a subscription"
     return [
         Mismatch(

@@ -25,7 +25,8 @@ class Directory:
     """The plans, customers and erased accounts as they were last read. Its methods raise UnavailableError.
 
     Attributes:
-        plans: by the ids and lookup keys of their prices, and by the ids of prices that have lost their lookup key.
+        plans: by the ids and lookup keys of their prices, and by the ids of prices that have lost their
+            lookup key.
         by_code: all plans.
         customers: by account.
         erased: the numbers of the erased accounts.
@@ -70,7 +71,10 @@ class Directory:
         return {price: plan.code for price, plan in self._named.items()}
 
     async def remember_lookup_keys(self, subscriptions: Iterable[Subscription]) -> None:
-        """Remember by which lookup keys prices have plans. `transfer_lookup_key` leaves subscribers on a price without one."""
+        """Remember by which lookup keys prices have plans.
+
+        `transfer_lookup_key` leaves subscribers on a price without one.
+        """
         seen = {
             item.price.id: item.price.lookup_key
             for one in subscriptions
@@ -109,7 +113,10 @@ class Directory:
         return await self._client.account_number(reference)
 
     async def account_named(self, reference: str) -> int:
-        """Return the account that a checkout names, and register its name. Raises MismatchError if the account is erased."""
+        """Return the account that a checkout names, and register its name.
+
+        Raises MismatchError if the account is erased.
+        """
         self.unerased(await self.number_of(reference))
         return await self._client.account_number(reference, registers=True)
 

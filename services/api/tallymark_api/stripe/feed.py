@@ -1,7 +1,8 @@
 """Reads Stripe's list of events, and keeps the subjects and the changes that wait for their effect.
 
-One read covers all customers, so the list makes up for lost webhooks, and gives each change its time. Only the cursor is
-stored. After a crash or a restore, the events since the cursor are followed again, which repeats the same dated calls.
+One read covers all customers, so the list makes up for lost webhooks, and gives each change its time. Only
+the cursor is stored. After a crash or a restore, the events since the cursor are followed again, which
+repeats the same dated calls.
 """
 
 from __future__ import annotations

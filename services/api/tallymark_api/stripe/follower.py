@@ -1,6 +1,7 @@
 """An instance's part in following Stripe: it stores the signals that it receives, and becomes the owner if there is none.
 
-A signal is in the coordinator before Stripe gets its response, so it outlasts a crash, and any instance may receive it.
+A signal is in the coordinator before Stripe gets its response, so it outlasts a crash, and any instance may
+receive it.
 """
 
 from __future__ import annotations

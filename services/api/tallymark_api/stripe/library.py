@@ -1,6 +1,7 @@
 """Reads from Stripe, and checks its signatures, with Stripe's own library. Nothing is ever written to Stripe.
 
-Responses are decoded into `objects` instead of the library's classes, which build every nested field in Python.
+Responses are decoded into `objects` instead of the library's classes, which build every nested field in
+Python.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ class _ForbiddenError(UnavailableError):
 class StripeReader:
     """One account at Stripe. `close` it.
 
-    Every read raises UnavailableError if it may succeed later, and InvalidRequestError if Stripe refuses it for good.
+    Every read raises UnavailableError if it may succeed later, and InvalidRequestError if Stripe refuses it
+    for good.
 
     Attributes:
         read_count: the requests so far.

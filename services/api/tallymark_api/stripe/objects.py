@@ -163,7 +163,10 @@ class Refund(msgspec.Struct, frozen=True):
 
 
 class EventData(msgspec.Struct, frozen=True):
-    """An object after an event, and the former values of its changed fields. Both have the event's API version."""
+    """An object after an event, and the former values of its changed fields.
+
+    Both have the event's API version.
+    """
 
     object: dict[str, Any]
     previous_attributes: dict[str, Any] | None = None

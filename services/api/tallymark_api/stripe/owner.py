@@ -1,6 +1,7 @@
 """The work of the one instance that talks to Stripe: it follows signals and events, and compares everything periodically.
 
-Each subject has a lock, which is held from its fetch to its last write. Two fetches are therefore never applied out of order.
+Each subject has a lock, which is held from its fetch to its last write. Two fetches are therefore never
+applied out of order.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ _DISPUTES: Final = {
 }
 _NO_EVENTS: Final = Mismatch(
     "no_events",
-    "the key may not read events, so a lost webhook takes an hour to make up for, and changes hold from when they are "
+    "the key may not read events, so a lost webhook takes an hour to make up for, and changes hold from when "
+    "they are "
     "seen: give stripe_key the permission to read events",
 )
 
@@ -126,7 +128,8 @@ class Owner:
         self._locks: WeakValueDictionary[Subject, asyncio.Lock] = WeakValueDictionary()
         self._mismatches: dict[Subject, list[Mismatch]] = {}
         self._outdated: set[Subject] = set()  # with mismatches that the running comparison hasn't met
-        # What the last comparison found settled: checkouts with their refunded amounts, and refunds with their states.
+        # What the last comparison found settled: checkouts with their refunded amounts, and refunds with
+        # their states.
         self._settled: set[tuple[str, object]] = set()
         self._errors: dict[str, str] = {}  # by loop
         self._compared_ns = 0
@@ -187,7 +190,10 @@ class Owner:
                 self._published = report
 
     async def _settle(self, subject: Subject, compare: Callable[[], Awaitable[list[Mismatch]]]) -> bool:
-        """Compare a subject, and return whether it is equal now. Raises a TallymarkError that a retry may overcome."""
+        """Compare a subject, and return whether it is equal now.
+
+        Raises a TallymarkError that a retry may overcome.
+        """
         async with self._locks.setdefault(subject, asyncio.Lock()):
             try:
                 found = await compare()
@@ -219,7 +225,10 @@ class Owner:
         await _wait_set(self._signals.signalled, self._feed.wait_s())
 
     async def _follow(self, signals: list[KeyValue]) -> None:
-        """Read the events, and fetch their subjects and those of some signals. A subject that fails holds up no other."""
+        """Read the events, and fetch their subjects and those of some signals.
+
+        A subject that fails holds up no other.
+        """
         async with self._following:
             if not self._is_open:
                 for part in (self._feed, self._notices, self._directory, self._links):
@@ -326,13 +335,19 @@ class Owner:
         await _wait_set(self._signals.asked, self._interval_s(self._reader.read_count - read_count))
 
     def _interval_s(self, read_count: int) -> float:
-        """Return the time to the next comparison. Unless it is set, a month's comparisons make a fixed number of reads."""
+        """Return the time to the next comparison.
+
+        Unless it is set, a month's comparisons make a fixed number of reads.
+        """
         if self._config.compare_interval_s or self._feed.is_forbidden:
             return self._config.compare_interval_s or _HOUR_S
         return min(read_count * 31 * DAY_S / limits.STRIPE_COMPARISON_READS, 7 * DAY_S)
 
     async def _progress(self, now_s: int) -> Progress:
-        """Return the progress, which the first comparison starts. Delete the purchases that are too old to be granted."""
+        """Return the progress, which the first comparison starts.
+
+        Delete the purchases that are too old to be granted.
+        """
         key, kept_day = records.PROGRESS, now_s // DAY_S - limits.STRIPE_CHECKOUT_DAYS - 1
         first = Put(key, msgspec.msgpack.encode(Progress(now_s, kept_day)))
         stored = await self._coordinator.txn([absent(key)], [first, Get(key)], [Get(key)])
@@ -399,7 +414,10 @@ class Owner:
         self._settled = settled
 
     async def _in_batches(self, things: list[T], work: Callable[[T], Awaitable[None]]) -> None:
-        """Work through a long list. The directory is read again and again, or a changed plan's old prices would be applied."""
+        """Work through a long list.
+
+        The directory is read again and again, or a changed plan's old prices would be applied.
+        """
         for first in range(0, len(things), 10 * _BATCH):
             await self._directory.refresh()
             await _for_each(things[first : first + 10 * _BATCH], work)

@@ -60,9 +60,10 @@ class Packs:
     async def compare(
         self, checkout: Checkout, *, may_grant: bool = True, is_listed: bool = False
     ) -> list[Mismatch]:
-        """Grant and take back what is due, and return what still differs. Raises MismatchError and TallymarkError.
+        """Grant and take back what is due, and return what still differs.
 
-        A checkout that `is_listed` may have been refunded since, so it is fetched again before its first grant.
+        Raises MismatchError and TallymarkError. A checkout that `is_listed` may have been refunded since, so
+        it is fetched again before its first grant.
         """
         listed = checkout.line_items.data if checkout.line_items else []
         items = [one for one in listed if one.price and not one.price.recurring and one.quantity]
@@ -143,7 +144,8 @@ class Packs:
             for part in parts:
                 if (cut := min(excess, part.state.left or 0)) > 0:
                     self._check_owner()
-                    # A grant of 0 keeps only what it has covered, so usage that a correction removes doesn't come back.
+                    # A grant of 0 keeps only what it has covered, so usage that a correction removes doesn't
+                    # come back.
                     amount = (part.state.amount or 0) - cut if not checkout.is_refunded else 0
                     await self._client.change_grant(part.account, feature, part.id, amount=amount)
                     excess -= cut

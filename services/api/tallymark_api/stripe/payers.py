@@ -105,7 +105,8 @@ class Links:
     def _is_mapped_by_hand(self, customer: str, mapped: Sequence[int], checkouts: Sequence[int]) -> bool:
         """Return whether somebody has loaded or changed a customer's mapping.
 
-        `checkouts` are the accounts that checkouts before the upgrade name: an earlier release has mapped those.
+        `checkouts` are the accounts that checkouts before the upgrade name: an earlier release has mapped
+        those.
         """
         links = self.accounts_of(customer)
         is_changed = any(
@@ -150,7 +151,10 @@ class Links:
         raise MismatchError(no_account(f"the checkout's client_reference_id names no account, and {reason}"))
 
     async def link(self, customer: str, subscriptions: Sequence[Subscription]) -> list[Mismatch]:
-        """Link those of a customer's subscriptions that have no account. Return the mismatches of those that find none."""
+        """Link those of a customer's subscriptions that have no account.
+
+        Return the mismatches of those that find none.
+        """
         linked = self.subscriptions_of(customer)
         new = sorted((one for one in subscriptions if one.id not in linked), key=lambda one: one.created)
         if not new:
@@ -273,8 +277,9 @@ class Links:
 def reference_of(subscription: Subscription, checkouts: Sequence[Checkout]) -> str | None:
     """Return the reference of a subscription's checkout, given the customer's checkouts with the newest first.
 
-    That is the checkout that began the subscription. Otherwise it is the last one before the subscription that took no
-    payment and began nothing: an application that only collects a card creates the subscription itself.
+    That is the checkout that began the subscription. Otherwise it is the last one before the subscription
+    that took no payment and began nothing: an application that only collects a card creates the subscription
+    itself.
     """
     complete = [one for one in checkouts if one.status == "complete"]
     own = [one for one in complete if one.subscription == subscription.id] or [

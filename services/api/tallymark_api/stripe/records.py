@@ -10,7 +10,8 @@ stripe/notices                    a list of `Notice`
 stripe/lookup_keys                by price, the last lookup key by which it had a plan
 stripe/payers/<number>            `Payers` by account, for the accounts whose number has that remainder
 stripe/reloaded/<number>          see `tallymark_runtime.catalogs.reloaded_customers`
-stripe/purchases/<day>/<id>       `Purchase`, by the day and the id of its checkout; kept while the checkout can be granted
+stripe/purchases/<day>/<id>       `Purchase`, by the day and the id of its checkout; kept while the checkout
+                                  can be granted
 
 No record has an account's name, and the owner removes an erased account's `Payers`.
 """
@@ -97,8 +98,8 @@ class Cursor(msgspec.Struct, frozen=True):
 
     since_s: int  # all earlier events have had their effect
     read_s: int  # when events were last read, to within a day
-    # When this release took over from one that set no anchors; 0 if it never did. A subscription gets its anchor
-    # with the first period that begins at that time or later.
+    # When this release took over from one that set no anchors; 0 if it never did. A subscription gets its
+    # anchor with the first period that begins at that time or later.
     upgraded_s: int
 
 
@@ -146,7 +147,10 @@ class Credit(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Purchase(msgspec.Struct, frozen=True, array_like=True):
-    """What a checkout grants. It is stored before the first grant, so a changed pack or customer can't grant again."""
+    """What a checkout grants.
+
+    It is stored before the first grant, so a changed pack or customer can't grant again.
+    """
 
     account_id: int
     credits: list[Credit]

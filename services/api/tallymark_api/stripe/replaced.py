@@ -1,7 +1,7 @@
 """Remembers the subscriptions that a buyer's plan replaces, and gives them back.
 
-An account has one subscription in a group. A replaced one is stored before the call that replaces it, and is forgotten
-only after all steps, so the steps can be repeated after a crash.
+An account has one subscription in a group. A replaced one is stored before the call that replaces it, and is
+forgotten only after all steps, so the steps can be repeated after a crash.
 
 - A subscription from another source returns when the plan from Stripe ends or is paused.
 - A subscription from Stripe returns by Stripe's state, and then gets its version and overrides back.
@@ -76,7 +76,10 @@ class Replacements:
         return any(one.is_named and one.customer == customer for one in self._links.of(self._account))
 
     def _is_protected(self, held: tallymark.Subscription, terms: Terms) -> bool:
-        """Return whether a subscription is the account's own. A change by hand of its first customer's plan is undone."""
+        """Return whether a subscription is the account's own.
+
+        A change by hand of its first customer's plan is undone.
+        """
         if terms.subscription is None or held.source == SOURCE or not self._is_named(terms):
             return False
         return (

@@ -1,7 +1,7 @@
 """Derives the dated calls that give an account Stripe's history, and then Stripe's present state. Pure.
 
-`replayed` depends on Stripe's events alone, so it gives the same calls after a crash or a restore. `remaining` compares
-the account with Stripe's objects, and mends whatever no event explains.
+`replayed` depends on Stripe's events alone, so it gives the same calls after a crash or a restore.
+`remaining` compares the account with Stripe's objects, and mends whatever no event explains.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ Action = Literal[
 class Step(NamedTuple):
     """One call.
 
-    "restart" subscribes with a new allowance, because a new period was paid for. "end_contract" schedules the end of a
-    subscription without an anchor, so that its hours after the account's last midnight bring no allowance. "give_back"
-    subscribes to what a plan from Stripe has replaced.
+    "restart" subscribes with a new allowance, because a new period was paid for. "end_contract" schedules the
+    end of a subscription without an anchor, so that its hours after the account's last midnight bring no
+    allowance. "give_back" subscribes to what a plan from Stripe has replaced.
     """
 
     action: Action
@@ -78,7 +78,10 @@ def replayed(
 def _moments(
     changes: Sequence[Change], states: Mapping[str, Subscription | None], now_s: int
 ) -> Iterator[tuple[int, Change | None]]:
-    """Yield the changes, and between them the scheduled ends that have passed. The caller keeps `states` current."""
+    """Yield the changes, and between them the scheduled ends that have passed.
+
+    The caller keeps `states` current.
+    """
     for change, until_s in zip(changes, [*(one.time_s for one in changes[1:]), now_s + 1], strict=True):
         yield change.time_s, change
         ends = {end_of(one) or 0 for one in states.values() if one}
@@ -98,14 +101,20 @@ def _awaits_anchor(terms: Terms, rules: Rules) -> bool:
 
 
 def _begins(wanted: Terms, change: Change | None) -> bool:
-    """Return whether terms begin with a new subscription. As a restart, it gives a returning customer its billing day."""
+    """Return whether terms begin with a new subscription.
+
+    As a restart, it gives a returning customer its billing day.
+    """
     if change is None or change.after is not wanted.subscription or not wanted.cycle or wanted.is_paused:
         return False
     return change.before is None or change.before.status == "incomplete"
 
 
 def _restarts(had: Terms, wanted: Terms, time_s: int) -> bool:
-    """Return whether a period that was just paid for cuts the running period short. A first payment may take a day."""
+    """Return whether a period that was just paid for cuts the running period short.
+
+    A first payment may take a day.
+    """
     if not had.item or not wanted.item or not wanted.cycle or wanted.cycle.is_like(had.cycle):
         return False
     if wanted.trial_end_s:  # the trial keeps its allowance, and the billing day moves with its end
@@ -135,7 +144,10 @@ def _steps_between(had: Terms | None, wanted: Terms, time_s: int | None, rules: 
 
 
 def _restated(wanted: Terms, time_s: int | None, rules: Rules, action: Action = "subscribe") -> list[Step]:
-    """Return the steps that state all terms again. `subscribe` withdraws what is scheduled, and ends a pause."""
+    """Return the steps that state all terms again.
+
+    `subscribe` withdraws what is scheduled, and ends a pause.
+    """
     steps = [Step(action, wanted._replace(cycle=None) if _awaits_anchor(wanted, rules) else wanted, time_s)]
     return [*steps, Step("pause", wanted, time_s)] if wanted.is_paused else steps
 
@@ -147,13 +159,16 @@ def remaining(
     *,
     uses_own_dates: bool = False,
 ) -> list[Step]:
-    """Return the steps that give an account its target. Only subscriptions that came from Stripe are cancelled.
+    """Return the steps that give an account its target.
+
+    Only subscriptions that came from Stripe are cancelled.
 
     Args:
         target: as of now.
         ours: the account's subscriptions, by group.
         rules: how subscriptions are read.
-        uses_own_dates: whether to return only the steps for which Stripe's objects have a date, with that date.
+        uses_own_dates: whether to return only the steps for which Stripe's objects have a date, with that
+            date.
     """
     steps: list[Step] = []
     for group, wanted in target.terms.items():

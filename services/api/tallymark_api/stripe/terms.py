@@ -77,7 +77,10 @@ class Rules(NamedTuple):
 
 
 def plan_of(price: Price, plans: Mapping[str, Plan]) -> Plan | None:
-    """Return a price's plan, given the plans by their `stripe_prices`. The id takes precedence over the lookup key."""
+    """Return a price's plan, given the plans by their `stripe_prices`.
+
+    The id takes precedence over the lookup key.
+    """
     return plans.get(price.id) or plans.get(price.lookup_key or "")
 
 
@@ -92,7 +95,10 @@ def unknown_price(price: Price, kind: str, stripe_id: str = "") -> Mismatch:
 
 
 def state_of(subscription: Subscription, time_s: int, rules: Rules) -> Literal["live", "paused", "ended"]:
-    """Return whether a subscription gives its plans. A time that has passed holds, even if Stripe is behind."""
+    """Return whether a subscription gives its plans.
+
+    A time that has passed holds, even if Stripe is behind.
+    """
     end_s = end_of(subscription)
     if end_s is not None and end_s <= time_s:
         return "ended"
@@ -106,7 +112,8 @@ def state_of(subscription: Subscription, time_s: int, rules: Rules) -> Literal["
 def target_of(subscriptions: Sequence[Subscription], time_s: int, rules: Rules) -> Target:
     """Return an account's target.
 
-    Within a group, a live subscription comes before a paused one, then the earlier payer's, and then the newer one.
+    Within a group, a live subscription comes before a paused one, then the earlier payer's, and then the
+    newer one.
     """
 
     def precedence(one: Subscription) -> tuple[bool, int, int, str]:
@@ -153,7 +160,8 @@ def _unfit_interval(terms: Terms, rules: Rules) -> Mismatch | None:
     if not plan or not any(one.amount and one.every in {"month", "year"} for one in plan.features.values()):
         return None
     text = (
-        f"the price {terms.item.price.id} renews by days or weeks, and the allowances of the plan {plan.code!r} "
+        f"the price {terms.item.price.id} renews by days or weeks, and the allowances of the plan "
+        f"{plan.code!r} "
         "by months or years: use a monthly or yearly price, or give the plan daily allowances"
     )
     return Mismatch("unfit_interval", text, terms.subscription.customer)
@@ -171,7 +179,8 @@ def _terms_of(
 ) -> Terms:
     trial_end_s = subscription.trial_end if subscription.status == "trialing" else None
     cycle, paid_s = _cycle_of(subscription, item), trial_end_s or item.current_period_start
-    # Only the periods before the anchor can be short. A period that began before the upgrade keeps its allowance.
+    # Only the periods before the anchor can be short. A period that began before the upgrade keeps its
+    # allowance.
     may_be_short = (
         rules.upgraded_s <= item.current_period_start and paid_s < subscription.billing_cycle_anchor
     )
@@ -199,7 +208,10 @@ def _add_up(one: Terms, other: Terms) -> bool:
 
 
 def _sum_of(first: Terms, other: Terms) -> Terms:
-    """Return the sum of two items. The periods are those of the older subscription, so more seats begin no new period."""
+    """Return the sum of two items.
+
+    The periods are those of the older subscription, so more seats begin no new period.
+    """
     is_older = other.subscription is not first.subscription
     kept = other if other.quantity and (is_older or not first.quantity) else first
     return kept._replace(quantity=first.quantity + other.quantity)
@@ -211,7 +223,8 @@ def _cycle_of(subscription: Subscription, item: SubscriptionItem) -> Cycle | Non
         return None
     anchor, config = _time_of(subscription.billing_cycle_anchor), subscription.billing_cycle_anchor_config
     day, end = config.day_of_month if config else anchor.day, _time_of(item.current_period_end)
-    # A period that a trial or a cancellation ends says nothing about the cycle. Otherwise the item's period counts.
+    # A period that a trial or a cancellation ends says nothing about the cycle. Otherwise the item's period
+    # counts.
     is_regular = subscription.status != "trialing"
     is_regular &= item.current_period_end not in {subscription.cancel_at, subscription.trial_end}
     if is_regular and (end.day, end.time()) != (min(day, _days_in(end)), anchor.time()):

@@ -68,7 +68,8 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_runtime.network.tls import CertificateFiles, node_context
 from tallymark_runtime.system.system_calls import peak_memory_bytes
 
-# Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request in flight.
+# Other callers' events wait behind a file's events in the gateway and the store, so a file has one small
+# request in flight.
 _IN_FLIGHT: Final = 1
 _REQUEST_EVENTS: Final = 10_000
 _OPTION: Final = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
@@ -150,7 +151,10 @@ def _failed(error: Exception, memory_bytes: int) -> Failed:
 
 
 def _found(read: _Read | CloudFile, wanted: FileToRead) -> FileRead:
-    """Return what a file has. Raises InvalidRequestError where a key that is bound to accounts can't be compared with its accounts."""
+    """Return what a file has.
+
+    Raises InvalidRequestError where a key that is bound to accounts can't be compared with its accounts.
+    """
     accounts = [*read.look.accounts] if wanted.names_accounts else None
     if accounts is not None and len(accounts) >= ACCOUNTS_MAX:
         raise InvalidRequestError(
@@ -158,7 +162,8 @@ def _found(read: _Read | CloudFile, wanted: FileToRead) -> FileRead:
         )
     if isinstance(read, CloudFile):
         if wanted.params.load is not None:
-            # A key that doesn't cover one of the metrics is refused for that, and learns nothing of the metric.
+            # A key that doesn't cover one of the metrics is refused for that, and learns nothing of the
+            # metric.
             covered = [code for code in read.look.metrics if wanted.covered is None or code in wanted.covered]
             check_loads(read.schemas[code] for code in covered)
         look = FileLook(None, "subject", "time", "id", {}, **_looked(read.look, read.schemas))
@@ -217,8 +222,8 @@ def _manner(params: FileParams) -> Manner:
 def _read(body: bytes, wanted: FileToRead) -> _Read | CloudFile:
     """Plan, and read the whole file once.
 
-    CloudEvents count for `every` metric that names their type, whether or not the sender's key covers it, as over HTTP. So a key that
-    covers some of the metrics is refused, and no event counts for a part of them.
+    CloudEvents count for `every` metric that names their type, whether or not the sender's key covers it, as
+    over HTTP. So a key that covers some of the metrics is refused, and no event counts for a part of them.
     """
 
     def check(rows: int) -> None:
@@ -322,7 +327,10 @@ class _GivenCodes(LoadCodes):
 
 
 def _refusal(done: FileLoaded, refused: list[BadRow], count: int) -> Problem | None:
-    """Return the problem of a load with refused rows: `count`, of which some are given. None: there are none."""
+    """Return the problem of a load with refused rows: `count`, of which some are given.
+
+    None: there are none.
+    """
     if not refused:
         return None
     first = refused[0]

@@ -1,15 +1,15 @@
 """The worker program that reads files for the HTTP API: `python -m tallymark_api.uploads.worker DESCRIPTOR`.
 
-Reading a file can exhaust memory, or run for minutes without yielding. Each file therefore gets its own process, with limits that
-the operating system enforces. Importing the libraries takes longer than reading most files, so this program imports them once and
-forks for each file.
+Reading a file can exhaust memory, or run for minutes without yielding. Each file therefore gets its own
+process, with limits that the operating system enforces. Importing the libraries takes longer than reading
+most files, so this program imports them once and forks for each file.
 
-DESCRIPTOR is a socket. For each file the server sends one byte, the number of pool slots that the file takes, with two
-descriptors: a socket for the messages about the file, and the read end of a pipe. When the server closes the other end of the
-pipe, or exits, the operating system kills the process, whatever it is doing.
+DESCRIPTOR is a socket. For each file the server sends one byte, the number of pool slots that the file takes,
+with two descriptors: a socket for the messages about the file, and the read end of a pipe. When the server
+closes the other end of the pipe, or exits, the operating system kills the process, whatever it is doing.
 
-Where workers can't be forked, the server starts the program for each file, with the number of slots and the two descriptors as its
-arguments.
+Where workers can't be forked, the server starts the program for each file, with the number of slots and the
+two descriptors as its arguments.
 """
 
 from __future__ import annotations

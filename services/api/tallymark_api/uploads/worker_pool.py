@@ -1,6 +1,7 @@
 """A bounded pool of processes that read files, so that no file blocks the server.
 
-The processes run the program `worker`. A process is killed when its request ends, even if it is too busy to notice.
+The processes run the program `worker`. A process is killed when its request ends, even if it is too busy to
+notice.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ class FileReader:
         except TimeoutError:
             raise _beyond(f"takes over {seconds:.0f} s") from None
         except (asyncio.IncompleteReadError, ConnectionError):
-            # The system has ended the process, which had too little memory, or too little time on the processor.
+            # The system has ended the process, which had too little memory, or too little time on the
+            # processor.
             raise _beyond(f"takes over {self._memory_bytes // 2**20} MiB of memory") from None
         if isinstance(answer, Failed):
             if answer.trace:
@@ -94,10 +96,14 @@ def _kill(program: subprocess.Popen[bytes]) -> None:
 
 
 class FileReaders:
-    """Starts processes that read files, a few at a time. Use it on one event loop, and close it at the end."""
+    """Starts processes that read files, a few at a time.
+
+    Use it on one event loop, and close it at the end.
+    """
 
     def __init__(self) -> None:
-        # A key has one file read at a time. Where no key is required, all callers are one, and have all places.
+        # A key has one file read at a time. Where no key is required, all callers are one, and have all
+        # places.
         self._places: FairSemaphore[CallerId] = FairSemaphore(
             limits.FILE_PLACES, lambda caller, held: not held or caller.kind is not CallerKind.KEY
         )

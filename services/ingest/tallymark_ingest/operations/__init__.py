@@ -6,6 +6,6 @@
     kinds            for each kind of request: its validation, what it affects, and its steps
     early_backfills  runs the operation for an SDK whose own backfill would count events twice
 
-The other modules contain the steps. Every step is idempotent, so each attempt restarts at the first step, or at the last saved
-state.
+The other modules contain the steps. Every step is idempotent, so each attempt restarts at the first step, or
+at the last saved state.
 """

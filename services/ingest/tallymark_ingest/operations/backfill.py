@@ -1,12 +1,13 @@
 """The steps of a backfill: a new derived metric gets the earlier events of its source metric.
 
-Each partition reports the offset from which every source event counts for the derived metric automatically. Such events keep
-arriving, and the backfill ignores them. An event below that offset already counts if the partition knew the derived metric and
-its source when the event arrived: the derived metric then has a matching event in the same log record. All other events are
-copied into a load of the derived metric, so every event counts once.
+Each partition reports the offset from which every source event counts for the derived metric automatically.
+Such events keep arriving, and the backfill ignores them. An event below that offset already counts if the
+partition knew the derived metric and its source when the event arrived: the derived metric then has a
+matching event in the same log record. All other events are copied into a load of the derived metric, so every
+event counts once.
 
-The offset is valid as long as the source stays the same. The partitions are therefore queried again before the load is applied,
-and the copy restarts if the metric changed.
+The offset is valid as long as the source stays the same. The partitions are therefore queried again before
+the load is applied, and the copy restarts if the metric changed.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ class _Copying(msgspec.Struct):
 
     begins: BeginsResult
     mark: str  # of the load's version
-    is_again: bool  # whether an earlier backfill counts: periods that are sealed since keep the events that they had then
+    # whether an earlier backfill counts: periods that are sealed since keep the events that they had then
+    is_again: bool
     last_account: int = -1  # that is copied
     events: int = 0
     accounts: int = 0
@@ -93,7 +95,8 @@ async def _check_unerased(run: Run, code: str, version: str) -> None:
         except InvalidRequestError as error:
             if erased_account(error) is not None:
                 raise InvalidRequestError(
-                    f"the earlier backfill of {code!r} has usage of an erased account, which a new backfill would lose. Corrections of "
+                    f"the earlier backfill of {code!r} has usage of an erased account, which a new backfill "
+                    "would lose. Corrections of "
                     f"the source reach {code!r} by themselves; send other events to it"
                 ) from error
         run.heartbeat()
@@ -113,7 +116,10 @@ async def _copy_accounts(run: Run, schema: MetricSchema, state: _Copying) -> Non
 
 
 async def _copy_account(run: Run, schema: MetricSchema, state: _Copying, account: int) -> int:
-    """Copy an account's earlier events, and return their number. Their ids let a second attempt store each once."""
+    """Copy an account's earlier events, and return their number.
+
+    Their ids let a second attempt store each once.
+    """
     client, begins, version = run.client, state.begins, version_code(schema.code, state.mark)
     counted = begins.source_metric
     voids = {
@@ -170,7 +176,9 @@ async def _accounts(client: AsyncClient, code: str) -> AsyncIterator[int]:
 
 
 class _Counted:
-    """Says which events of another metric counted for a metric when they came. It is asked in the order of storing.
+    """Says which events of another metric counted for a metric when they came.
+
+    It is asked in the order of storing.
 
     Args:
         own: the events of an account that the metric has, in the order of storing.
@@ -188,7 +196,10 @@ class _Counted:
         self._knows_all = True  # False: raw events of the metric were dropped
 
     async def has(self, event: StoredEvent) -> bool:
-        """Return whether an event counted. Of a metric without its raw events, all did that came since it is known."""
+        """Return whether an event counted.
+
+        Of a metric without its raw events, all did that came since it is known.
+        """
         try:
             await self._advance(event.stored_at_ns)
         except InvalidRequestError as error:
@@ -243,12 +254,14 @@ async def _send(client: AsyncClient, batch: list[Event], *, is_again: bool) -> i
         first = refused[0]
         if first.reason == Reason.PERIOD_SEALED:
             raise InvalidRequestError(
-                "the metric's periods are sealed, and accept no earlier events: create it without grace_seconds, and set grace_seconds after "
+                "the metric's periods are sealed, and accept no earlier events: create it without "
+                "grace_seconds, and set grace_seconds after "
                 "`backfill`. Retention seals old months, too: see `tallymark status`"
             )
         if first.reason == Reason.UNKNOWN_METRIC:
             raise NotFoundError(
-                "the metric was deleted meanwhile, or another call has replaced or discarded the load of its earlier events"
+                "the metric was deleted meanwhile, or another call has replaced or discarded the load of its "
+                "earlier events"
             )
         raise ServerError(f"{receipt.n_rejected} events can't be counted again: {first.message}")
     return len(batch) - receipt.n_rejected

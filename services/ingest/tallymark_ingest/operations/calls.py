@@ -111,7 +111,8 @@ class OperationCalls:
         request, name = call.request, call.name
         if not _NAME.fullmatch(name) or isinstance(request, EraseRequest):
             raise InvalidRequestError(
-                "an operation's name must consist of its kind and 16 hexadecimal digits, and the kind can't be an erasure"
+                "an operation's name must consist of its kind and 16 hexadecimal digits, and the kind can't "
+                "be an erasure"
             )
         encoded = encode(request)
         if len(encoded) > limits.OPERATION_BYTES_MAX:
@@ -197,7 +198,8 @@ class OperationCalls:
         """Return the changes that submit the operation of an erasure, for the transaction that requests the erasure.
 
         Raises:
-            UnavailableError: another operation on the account is unfinished. An erased account's correction could be neither ended nor undone.
+            UnavailableError: another operation on the account is unfinished. An erased account's correction
+                could be neither ended nor undone.
         """
         await self._wait_for(lambda one: one.entry.kind in WITH_HALF_STATES and account in one.entry.accounts)
         entry = actor.entry(name, "erase", self._clock.now_ns(), accounts=[account])
@@ -263,7 +265,8 @@ class OperationCalls:
         """Answer a reader.
 
         Raises:
-            UnavailableError: an operation concerned still runs; with the code CHANGED, one has run since the reader began.
+            UnavailableError: an operation concerned still runs; with the code CHANGED, one has run since the
+                reader began.
         """
         metrics = await self._read_for(call.metric_codes)
         accounts = [] if call.account_id is None else [call.account_id]
@@ -279,7 +282,8 @@ class OperationCalls:
                 )
                 for record in concerned(self._catalog.unfinished()):
                     raise UnavailableError(
-                        f"the operation {record.entry.name} is changing these totals: `tallymark operations` shows it"
+                        f"the operation {record.entry.name} is changing these totals: `tallymark operations` "
+                        "shows it"
                     )
             return OperationsRevision(self._catalog.revision)
         entries = self._catalog.half_states(call.since, latest)
@@ -288,7 +292,10 @@ class OperationCalls:
         return OperationsRevision(self._catalog.revision)
 
     async def _read_for(self, codes: Sequence[str]) -> list[str]:
-        """Return the metrics whose changes show in a read. A feature's grant and tracking metrics stand for its usage."""
+        """Return the metrics whose changes show in a read.
+
+        A feature's grant and tracking metrics stand for its usage.
+        """
         found = list(codes)
         for feature in {kind_of(code).name_in(code): None for code in codes if kind_of(code) in OF_FEATURES}:
             if item := await self._coordinator.get(feature_key(feature)):

@@ -177,7 +177,8 @@ async def _apply_load(run: Run, terms: CorrectionTerms, plan: _Findings) -> None
         sealed_until_ns = await _open_ns(run, code)
         if max(plan.open_ns, choice.start_ns) < min(sealed_until_ns, choice.end_ns):
             raise InvalidRequestError(
-                f"a billing period of the correction was sealed before the load {terms.with_load!r} could be applied"
+                f"a billing period of the correction was sealed before the load {terms.with_load!r} could be "
+                "applied"
             )
     await loads.switch(run, LoadApply(code, terms.with_load, plan.load_version))
 
@@ -202,7 +203,10 @@ async def _undo(run: Run, terms: CorrectionTerms) -> str:
 
 
 async def revert(run: Run, request: RevertRequest) -> Outcome:
-    """Revert a correction's load, then the correction. In this order a seal in between makes an adjustment, and loses nothing."""
+    """Revert a correction's load, then the correction.
+
+    In this order a seal in between makes an adjustment, and loses nothing.
+    """
     code, name = request.metric_code, request.name
     known = await run.client.corrections.get(code, name, account=request.account_id, timeout=STEP_S)
     terms = known.terms
@@ -236,7 +240,10 @@ async def revert(run: Run, request: RevertRequest) -> Outcome:
 
 
 async def _backfill_again(run: Run, codes: Sequence[str]) -> None:
-    """Submit the backfills that have left out the events which a revert has put back. They run after the revert."""
+    """Submit the backfills that have left out the events which a revert has put back.
+
+    They run after the revert.
+    """
     for code in codes:
         name = (
             "backfill-"
@@ -251,11 +258,13 @@ async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -
     terms, version = known.terms, ""
     if request.account_id is not None and terms.choice.account_id is None:
         raise InvalidRequestError(
-            f"the correction {terms.name!r} covers all accounts, and can only be reverted for all: don't name an account"
+            f"the correction {terms.name!r} covers all accounts, and can only be reverted for all: don't "
+            "name an account"
         )
     if terms.with_load and known.erased_accounts and known.reverted_at is None:
         raise InvalidRequestError(
-            f"the correction {terms.name!r} has replaced events of an erased account, which would lose both these events and the "
+            f"the correction {terms.name!r} has replaced events of an erased account, which would lose both "
+            "these events and the "
             "load's: correct the load instead"
         )
     for load in await run.client.loads.list(terms.metric_code, timeout=STEP_S) if terms.with_load else ():
@@ -268,7 +277,10 @@ async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -
 
 
 class _Recount(msgspec.Struct, frozen=True):
-    """The correction that voids or amends an event in its own metric. Once it has begun, the call would find another event."""
+    """The correction that voids or amends an event in its own metric.
+
+    Once it has begun, the call would find another event.
+    """
 
     terms: CorrectionTerms | None = None
 
@@ -302,7 +314,10 @@ async def void(run: Run, request: VoidRequest) -> Outcome:
 
 
 async def _recount_seconds(run: Run, recounts: Sequence[CorrectionTerms]) -> list[str]:
-    """Take a voided event out of second metrics, whichever metrics the key covers. Return the metrics that keep the event."""
+    """Take a voided event out of second metrics, whichever metrics the key covers.
+
+    Return the metrics that keep the event.
+    """
     kept_by = []
     for terms in recounts:
         try:
@@ -353,7 +368,10 @@ async def _in_partitions(
 async def _reviewed(
     run: Run, terms: CorrectionTerms, effects: Sequence[CorrectionEffect]
 ) -> Sequence[CorrectionEffect]:
-    """Have the adjustments of closed bills made now, so that they name this correction alone. Else the next review makes them."""
+    """Have the adjustments of closed bills made now, so that they name this correction alone.
+
+    Else the next review makes them.
+    """
     if any(change.is_sealed for effect in effects for change in effect.changes):
         with contextlib.suppress(TallymarkError):
             await run.client._query(

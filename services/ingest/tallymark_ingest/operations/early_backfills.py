@@ -1,7 +1,7 @@
 """Replaces the backfill of an early SDK release, which would double-count events that arrive while it copies earlier events.
 
-That SDK doesn't name load versions. Its version stays incomplete, so it never counts; the SDK's last call runs the operation
-instead.
+That SDK doesn't name load versions. Its version stays incomplete, so it never counts; the SDK's last call
+runs the operation instead.
 """
 
 from __future__ import annotations

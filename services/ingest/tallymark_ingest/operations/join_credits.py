@@ -1,17 +1,19 @@
 """Moves a joined account's credits to the account that it is joined into, and back.
 
-The two accounts may be in different partitions, so no single record can debit one and credit the other. A move has two steps,
-each of which takes effect once, whichever process retries it:
+The two accounts may be in different partitions, so no single record can debit one and credit the other. A
+move has two steps, each of which takes effect once, whichever process retries it:
 
 1. The grant's amount is set to 0. Its past usage stays covered, so nothing remains.
-2. The other account gets a grant of the amount that step 1 removed, from the time of step 1. That grant's id is never reused.
+2. The other account gets a grant of the amount that step 1 removed, from the time of step 1. That grant's id
+   is never reused.
 
-Between the steps the credits are in neither account. The amount that step 1 removed is derived from the grant's events and its
-balance. If a recount finds that more or less was used before the move, `rebalance` revises the new grant, effective from its
-start. A later move may have taken that grant's remainder on, and is revised in turn.
+Between the steps the credits are in neither account. The amount that step 1 removed is derived from the
+grant's events and its balance. If a recount finds that more or less was used before the move, `rebalance`
+revises the new grant, effective from its start. A later move may have taken that grant's remainder on, and is
+revised in turn.
 
-A grant that is used up doesn't move with the join. The join lists it, and `rebalance` moves it if a correction
-refills it while the accounts are joined.
+A grant that is used up doesn't move with the join. The join lists it, and `rebalance` moves it if a
+correction refills it while the accounts are joined.
 """
 
 from __future__ import annotations
@@ -134,7 +136,8 @@ class _Grants(NamedTuple):
     def gone(self) -> _GoneError:
         """Return the error for a grant whose id nobody knows."""
         return _GoneError(
-            f"the event that made a grant of {self.feature!r} is gone, so its credits can't move: call with move_credits=False "
+            f"the event that made a grant of {self.feature!r} is gone, so its credits can't move: call with "
+            "move_credits=False "
             "(--leave-credits), and grant them by hand"
         )
 
@@ -197,11 +200,13 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
 async def move(
     client: AsyncQueryCalls, join: JoinInfo, timeout: float | None, *, insists: bool
 ) -> dict[str, int]:
-    """Carry out what is left of the moves of a join, and of its separation if it has ended. Return by feature what the last ones moved.
+    """Carry out what is left of the moves of a join, and of its separation if it has ended.
+
+    Return by feature what the last ones moved.
 
     Raises:
-        InvalidRequestError: the event of a grant is gone. Unless the caller `insists`, such a grant stays as it is.
-            No credits move from or to an erased account.
+        InvalidRequestError: the event of a grant is gone. Unless the caller `insists`, such a grant stays as
+            it is. No credits move from or to an erased account.
     """
     moved: dict[str, int] = {}
     balances = _Balances()
@@ -241,7 +246,8 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
     balance = await source.balance(offset)
     if balance is None:
         return None
-    # The balance's amount is what stays granted. A grant of 0 is made too: a repeat must find the amount decided.
+    # The balance's amount is what stays granted. A grant of 0 is made too: a repeat must find the amount
+    # decided.
     rest = 0 if UNLIMITED in {had, balance.amount} else max(had - balance.amount, 0)
     event = grant_event(
         target.account,
@@ -315,7 +321,10 @@ class _Comparison:
 async def _revise(
     source: _Grants, balance: GrantBalance, target: _Grants, moved: StoredEvent, name: str
 ) -> bool:
-    """Revise the grant that a move has made. Return whether nothing is to do until the source's balance changes."""
+    """Revise the grant that a move has made.
+
+    Return whether nothing is to do until the source's balance changes.
+    """
     client, timeout, feature = source.client, source.timeout, source.feature
     made, used = await source.made_at(balance.offset), int128.from_bytes(balance.used)
     assert made.id is not None, "`made_at` has checked"
@@ -349,7 +358,10 @@ async def _revise(
 
 
 class _Reopening(NamedTuple):
-    """The amounts that a grant has got after its move. The ledger refuses them if the move was made under rules 13."""
+    """The amounts that a grant has got after its move.
+
+    The ledger refuses them if the move was made under rules 13.
+    """
 
     amount: int | None  # the usage that the grant, or its next move, accounts for; None: all usage
     highest: int  # of the amounts
@@ -382,10 +394,11 @@ async def _reopening(grants: _Grants, made: StoredEvent, name: str) -> _Reopenin
 async def _added(
     grants: _Grants, made: StoredEvent, name: str, reopening: _Reopening, *, had: int, used: int, moved: int
 ) -> int:
-    """Return by how much new amounts have raised the sum of a grant and its moved credits. Corrections keep that sum.
+    """Return by how much new amounts have raised the sum of a grant and its moved credits.
 
-    The result depends on the usage at the last change, which a balance doesn't keep. The first comparison
-    after a change therefore stores the result, as the value of an event that changes no terms.
+    Corrections keep that sum. The result depends on the usage at the last change, which a balance doesn't
+    keep. The first comparison after a change therefore stores the result, as the value of an event that
+    changes no terms.
     """
     assert made.id is not None, "a grant has an id"
     event_id = f"{name}/added/{reopening.offset}"

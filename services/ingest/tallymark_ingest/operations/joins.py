@@ -48,7 +48,10 @@ async def _is_new(run: Run, last: JoinInfo | None, *, is_changed: bool) -> bool:
 
 
 async def _settled(run: Run, info: JoinInfo | None, *, insists: bool) -> JoinInfo:
-    """Move the credits of a join or a separation, unless they have moved. `insists` as in `join_credits.move`."""
+    """Move the credits of a join or a separation, unless they have moved.
+
+    `insists` as in `join_credits.move`.
+    """
     assert info is not None, "the account was joined"
     if info.moved is not None:
         return info

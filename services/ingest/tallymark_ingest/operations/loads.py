@@ -25,7 +25,8 @@ async def apply_loads(run: Run, request: LoadsRequest) -> Outcome:
         try:
             if not _is_reverted(await info_of(run, code, request.name), version):
                 await switch(run, LoadApply(code, request.name, version))
-        except NotFoundError as error:  # the metric was deleted, or a later version applied: as if that came after this operation
+        # the metric was deleted, or a later version applied: as if that came after this operation
+        except NotFoundError as error:
             failures.append(f"{code!r} ({error.message})")
         except InvalidRequestError as error:  # a period was sealed meanwhile
             failures.append(f"{code!r} ({error.message})")
@@ -61,7 +62,8 @@ def applicable(info: LoadInfo, version: str) -> str:
     are_complete = {info.code: True} | {one.code: one.is_complete for one in info.versions}
     if version not in are_complete:
         raise NotFoundError(
-            f"the load {info.name!r} doesn't have this version any more: a later version replaced it, or it was discarded"
+            f"the load {info.name!r} doesn't have this version any more: a later version replaced it, or it "
+            "was discarded"
         )
     if not are_complete[version]:
         raise InvalidRequestError(
@@ -76,7 +78,10 @@ def counts(info: LoadInfo, version: str) -> bool:
 
 
 async def switch(run: Run, call: LoadApply | LoadRevert) -> None:
-    """Apply or revert a version. The call names the load's state, so that it undoes nothing if it arrives after the operation's end."""
+    """Apply or revert a version.
+
+    The call names the load's state, so that it undoes nothing if it arrives after the operation's end.
+    """
     info = await info_of(run, call.metric_code, call.name)
     await run.check_owned()
     try:

@@ -1,4 +1,7 @@
-"""The steps that close a month's bills; a query node executes each step. Other operations on the same accounts run before or after."""
+"""The steps that close a month's bills; a query node executes each step.
+
+Other operations on the same accounts run before or after.
+"""
 
 from __future__ import annotations
 

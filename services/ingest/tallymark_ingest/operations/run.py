@@ -18,7 +18,8 @@ from tallymark_runtime.coordinator import Compare, Coordinator, Get, KeyValue, O
 S = TypeVar("S")
 
 STEP_S: Final = 5.0  # for a call, retries included; after that the operation says what it waits for
-# Errors that don't let the same request be repeated at once, and still end by themselves or by an operator's action.
+# Errors that don't let the same request be repeated at once, and still end by themselves or by an operator's
+# action.
 _TRANSIENT: Final = frozenset({ErrorCode.PARTITION_DAMAGED, ErrorCode.CLOSED, ErrorCode.TIMEOUT})
 
 

@@ -1,8 +1,8 @@
 """Claims operations and runs them to completion.
 
-Every gateway watches the operation records. Under a lease, it claims an operation that has no owner and isn't blocked. The
-gateway that received the submission claims at once, and the others a moment later. Operations on the same metric and account
-run in submission order.
+Every gateway watches the operation records. Under a lease, it claims an operation that has no owner and isn't
+blocked. The gateway that received the submission claims at once, and the others a moment later. Operations on
+the same metric and account run in submission order.
 """
 
 from __future__ import annotations
@@ -123,7 +123,10 @@ class Runner:
         self._is_closed = False
 
     async def start(self) -> None:
-        """Follow the records, and run the operations that have no owner. Raises UnavailableError, and goes on trying."""
+        """Follow the records, and run the operations that have no owner.
+
+        Raises UnavailableError, and goes on trying.
+        """
         await self.catalog.start()
 
     async def close(self) -> None:
@@ -204,7 +207,10 @@ class Runner:
         return await self._client.connect()
 
     async def _run(self, run: Run, lease: int) -> bool:
-        """Run the steps beside the reports of progress. Return False if another gateway may have taken over."""
+        """Run the steps beside the reports of progress.
+
+        Return False if another gateway may have taken over.
+        """
         has_ended = False
         try:
             async with asyncio.TaskGroup() as group:

@@ -15,7 +15,10 @@ _AT_ONCE: Final = 1_000
 
 
 async def settle(run: Run, request: SettleRequest) -> Outcome:
-    """Settle the adjustments of one partition after the other. An id begins with the partition that has made its adjustment."""
+    """Settle the adjustments of one partition after the other.
+
+    An id begins with the partition that has made its adjustment.
+    """
     partitions = {str(number): number for number in range(run.partitioning.partition_count)}
     ids: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
     for code, names in request.ids.items():

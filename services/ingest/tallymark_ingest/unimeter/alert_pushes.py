@@ -58,7 +58,11 @@ class AlertPushes:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _push(self, subscription: AlertSubscription) -> None:
-        """Push alerts. When the subscription ends, end the connections: clients can't be told otherwise that alerts are missing."""
+        """Push alerts.
+
+        When the subscription ends, end the connections: clients can't be told otherwise that alerts are
+        missing.
+        """
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(subscription.close)
             try:

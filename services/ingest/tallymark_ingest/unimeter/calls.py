@@ -1,6 +1,7 @@
 """Executes the requests of Unimeter clients against the cluster, through the SDK.
 
-The protocol doesn't support keys, so nothing is served once the cluster requires them. The SDK client sends no key either.
+The protocol doesn't support keys, so nothing is served once the cluster requires them. The SDK client sends
+no key either.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ class UnimeterConfig(msgspec.Struct, frozen=True, kw_only=True):
     """What Unimeter's clients get from this gateway."""
 
     address: str = ""  # "host:port" that clients are sent to; empty: the one by which they have come
-    # Whether lists of metrics and alerts begin with their number, as Unimeter's server writes them. Its Python client reads bare
-    # records.
+    # Whether lists of metrics and alerts begin with their number, as Unimeter's server writes them. Its
+    # Python client reads bare records.
     counted_lists: bool = False
 
 
@@ -330,7 +331,8 @@ class UnimeterCalls:
         while len(found) < ALERTS_MAX:
             page = await client.list_alerts(account_id, since=positions, start=start_ns, limit=ALERTS_PAGE)
             found += page
-            # A client asks next from behind the last alert, and would get an answer without newer ones again and again.
+            # A client asks next from behind the last alert, and would get an answer without newer ones again
+            # and again.
             if not page.more or (page and to_ns(page[-1].triggered_at) > since):
                 break
             positions = page.next

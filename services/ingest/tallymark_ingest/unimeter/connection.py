@@ -1,8 +1,8 @@
 """A Unimeter client's connection: reads requests, and sends responses in request order.
 
-Clients pipeline many requests. Requests that store events run concurrently, as do queries. A request of a different kind waits
-until all earlier requests are done, so that a query includes the events that were sent before it. A change to a metric runs
-alone.
+Clients pipeline many requests. Requests that store events run concurrently, as do queries. A request of a
+different kind waits until all earlier requests are done, so that a query includes the events that were sent
+before it. A change to a metric runs alone.
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class UnimeterConnection(OtherConnection):
         name = self._transport.get_extra_info("sockname") if self._transport is not None else None
         if not isinstance(name, tuple) or len(name) < 2:
             return ""
-        # A socket for both families shows IPv4 addresses within IPv6 ones. Clients take the last colon for the port's.
+        # A socket for both families shows IPv4 addresses within IPv6 ones. Clients take the last colon for
+        # the port's.
         return f"{str(name[0]).removeprefix('::ffff:')}:{name[1]}"
 
     # ------------------------------------------------------------ requests
@@ -165,7 +166,10 @@ class UnimeterConnection(OtherConnection):
     # ------------------------------------------------------------ alerts
 
     def listen(self) -> None:
-        """Take notice that alerts are pushed from now on. The client may stay silent for ever, so the system looks after it."""
+        """Take notice that alerts are pushed from now on.
+
+        The client may stay silent for ever, so the system looks after it.
+        """
         self.is_listening = True
         found = self._transport.get_extra_info("socket") if self._transport is not None else None
         if found is not None:
@@ -175,7 +179,10 @@ class UnimeterConnection(OtherConnection):
                 found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def push(self, alert: Alert) -> None:
-        """Tell the client of a new alert. Offsets rise, because the client takes an alert that is below the last one for a repeat."""
+        """Tell the client of a new alert.
+
+        Offsets rise, because the client takes an alert that is below the last one for a repeat.
+        """
         self._last_offset = max(self._last_offset + 1, to_ns(alert.triggered_at))
         self.write_answer(alert_push(alert, self._last_offset))
 

@@ -1,12 +1,14 @@
 """Decodes the events of a Unimeter request into columns. Pure.
 
-Each event and each property is a row of 96 bytes. A request's events of one metric become one `Batch`; events with a timestamp
-get a separate `Batch`, because they have ids. Python code runs once per distinct metric and property, not per event.
+Each event and each property is a row of 96 bytes. A request's events of one metric become one `Batch`; events
+with a timestamp get a separate `Batch`, because they have ids. Python code runs once per distinct metric and
+property, not per event.
 
-**Ids.** The protocol has no event ids, and clients retry a request whose response was lost. An event with a timestamp therefore
-gets an id made of its whole content and its index among the identical events of its request: a retried request counts once, and
-identical events in one request each count. The id contains these fields verbatim, because it must never collide with another
-event's id. An event without a timestamp is a new event in every request, and has no id.
+**Ids.** The protocol has no event ids, and clients retry a request whose response was lost. An event with a
+timestamp therefore gets an id made of its whole content and its index among the identical events of its
+request: a retried request counts once, and identical events in one request each count. The id contains these
+fields verbatim, because it must never collide with another event's id. An event without a timestamp is a new
+event in every request, and has no id.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ _WORDS: Final = ROW_BYTES // 8
 _CODE: Final = slice(0, 8)
 _ACCOUNT, _TIME, _VALUE, _SMALL = 8, 9, 10, 11  # the last has the operation, then the number of properties
 _DIGEST_BYTES: Final = 16  # of a property set
-# Odd numbers without a pattern, by which the words of rows are multiplied to find equal rows. They decide about speed alone.
+# Odd numbers without a pattern, by which the words of rows are multiplied to find equal rows. They decide
+# about speed alone.
 _FACTORS: Final = np.frombuffer(hashlib.shake_128(b"rows").digest(ROW_BYTES), np.uint64) | np.uint64(1)
 
 
@@ -58,7 +61,8 @@ def batches_of(payload: bytes) -> list[Batch]:
     count, property_count = INGEST_HEAD.unpack_from(payload)
     if len(payload) != INGEST_HEAD.size + ROW_BYTES * (count + property_count):
         raise InvalidRequestError(
-            f"an ingest request of {len(payload)} bytes can't hold {count} events and {property_count} properties"
+            f"an ingest request of {len(payload)} bytes can't hold {count} events and {property_count} "
+            "properties"
         )
     if not count:
         return []

@@ -1,7 +1,8 @@
 """Stores the events of one Unimeter request through the SDK, and builds the response.
 
-The SDK resends chunks under their identities, so no retry here counts an event twice. Events are durable before the response,
-even if the client requests asynchronous delivery: the client couldn't detect that a crash lost an event.
+The SDK resends chunks under their identities, so no retry here counts an event twice. Events are durable
+before the response, even if the client requests asynchronous delivery: the client couldn't detect that a
+crash lost an event.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class Sent(NamedTuple):
 async def settle(sending: Iterable[Awaitable[Sent]]) -> list[Sent]:
     """Wait until a request's batches are stored.
 
-    While some events have no outcome, and the client couldn't safely repeat its request, the gateway goes on with them.
+    While some events have no outcome, and the client couldn't safely repeat its request, the gateway goes on
+    with them.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + SETTLE_SECONDS
@@ -72,7 +74,10 @@ async def settle(sending: Iterable[Awaitable[Sent]]) -> list[Sent]:
 
 
 async def send(connected: Callable[[], Awaitable[AsyncClient]], batch: Batch) -> Sent:
-    """Send a batch by the client that `connected` returns. Tasks that do this send in the order in which they were made."""
+    """Send a batch by the client that `connected` returns.
+
+    Tasks that do this send in the order in which they were made.
+    """
     try:
         receipt = await (await connected()).ingest_columns(
             batch.metric_code,

@@ -1,6 +1,7 @@
 """The wire format of Unimeter's protocol: structures, constants and strings.
 
-A request is a 16-byte header and a payload; a response is a 12-byte header and a payload. All integers are little-endian::
+A request is a 16-byte header and a payload; a response is a 12-byte header and a payload. All integers are
+little-endian::
 
     request  0  u32  magic                   response  0  u8   status; for a push, its type
              4  u8   version, 1                        1  3 bytes 0
@@ -9,8 +10,8 @@ A request is a 16-byte header and a payload; a response is a 12-byte header and 
              8  u32  payload length
             12  u32  request id
 
-Strings are UTF-8 in fixed-width fields, and end at the first zero byte. Clients may truncate a long string in the middle of a
-character.
+Strings are UTF-8 in fixed-width fields, and end at the first zero byte. Clients may truncate a long string in
+the middle of a character.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Splits a Unimeter connection's byte stream into requests. Pure.
 
-Requests are taken one at a time, so a client that sends many small requests at once is answered at its own pace. The payload of
-an oversized request is read and discarded, so that the next request can be found.
+Requests are taken one at a time, so a client that sends many small requests at once is answered at its own
+pace. The payload of an oversized request is read and discarded, so that the next request can be found.
 """
 
 from __future__ import annotations

@@ -94,7 +94,8 @@ def _part(part: Struct, payload: bytes, place: int) -> tuple[Any, ...]:
 def merged(old: MetricSchema, put: Put) -> MetricSchema:
     """Return an existing metric with what a put adds: dimension values and thresholds.
 
-    What Unimeter's clients don't know about a metric stays as it is, and so do values and thresholds that the put lacks.
+    What Unimeter's clients don't know about a metric stays as it is, and so do values and thresholds that the
+    put lacks.
 
     Raises:
         InvalidRequestError: the put asks for a change that no metric allows.
@@ -124,7 +125,8 @@ def merged(old: MetricSchema, put: Put) -> MetricSchema:
     for threshold in new.thresholds:
         if codes.setdefault(threshold.code, threshold) != threshold:
             raise InvalidRequestError(
-                f"threshold {threshold.code!r:.80} of metric {old.code} can't change: add one under another code"
+                f"threshold {threshold.code!r:.80} of metric {old.code} can't change: add one under another "
+                "code"
             )
     return msgspec.structs.replace(old, filters=filters, thresholds=list(codes.values()))
 

@@ -93,7 +93,10 @@ def current_question_of(payload: bytes) -> tuple[int, str]:
 
 
 def totals_payload(found: Totals) -> bytes:
-    """Return the answer to a question for usage. Clients read `count` as the number of distinct values where there is one."""
+    """Return the answer to a question for usage.
+
+    Clients read `count` as the number of distinct values where there is one.
+    """
     return TOTALS.pack(
         found.sum & UNSIGNED_MAX,
         found.sum >> 64 & UNSIGNED_MAX,
@@ -106,7 +109,10 @@ def totals_payload(found: Totals) -> bytes:
 
 
 def breakdown_payload(rows: Iterable[BreakdownRow], keys: list[str]) -> bytes:
-    """Return the answer to a breakdown. It can't show events without a dimension's value, or with an undeclared one."""
+    """Return the answer to a breakdown.
+
+    It can't show events without a dimension's value, or with an undeclared one.
+    """
     parts = []
     names = b"".join(field_of(key, NAME_BYTES) for key in keys)
     for row in rows:
@@ -145,8 +151,9 @@ def events_payload(events: list[StoredEvent]) -> bytes:
     )
 
 
-# --- alerts --------------------------------------------------------------------------------------------------
-# A client keeps one number for all alerts, their greatest offset, and asks for those from the next number on. So an
+# --- alerts
+# -------------------------------------------------------------------------------------------------- A client
+# keeps one number for all alerts, their greatest offset, and asks for those from the next number on. So an
 # alert's offset is the time at which it was raised.
 
 
@@ -179,7 +186,8 @@ def _alert_record(alert: Alert, offset: int) -> bytes:
     )
 
 
-# --- the partition map ---------------------------------------------------------------------------------------
+# --- the partition map
+# ---------------------------------------------------------------------------------------
 
 
 def fits_map(address: str) -> bool:

@@ -6,13 +6,14 @@ A cut takes three steps::
     have all leaders pin their partitions for reading, at nearly the same moment (`tallymark_store.replicas.backups`)
     read the keys again
 
-The keys define which metrics and features exist and which loads count, and leaders copy these definitions into their
-logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may lag behind the keys:
-the restored server's leaders then write the missing definitions, as after any period without a leader. If a key
-changed, the cut starts over. The cut also starts over if a partition changed its leader, because the old leader might
-lack events that the new leader acknowledged.
+The keys define which metrics and features exist and which loads count, and leaders copy these definitions
+into their logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may
+lag behind the keys: the restored server's leaders then write the missing definitions, as after any period
+without a leader. If a key changed, the cut starts over. The cut also starts over if a partition changed its
+leader, because the old leader might lack events that the new leader acknowledged.
 
-A pin (`Loan`) lasts until it is released. Reading may take hours, and every piece reflects the moment of the cut.
+A pin (`Loan`) lasts until it is released. Reading may take hours, and every piece reflects the moment of the
+cut.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ KEEP_S: Final = 30.0
 _UNHEARD_MAX: Final = 4  # unanswered keep-alives, after which the store has released the pin
 _RELEASE_S: Final = 2.0  # for telling a store that a partition was read
 _OLD_LOANS_MAX: Final = 16  # at a time, of a store whose release reads a checkpoint before it lends it
-# Keys that say what counts. Metrics' clock changes go with the version of their time zone data: beside another version, a
-# store with an older `tzdata` package would undo the changes.
+# Keys that say what counts. Metrics' clock changes go with the version of their time zone data: beside
+# another version, a store with an older `tzdata` package would undo the changes.
 _COUNTING: Final = (
     METRICS,
     UNITS,
@@ -106,7 +107,8 @@ class Loan:
         """Read a piece of a file, or of the log where `name` is "".
 
         Raises:
-            UnavailableError: the store can't be reached; or, where that is not retriable, the loan is of no use any more.
+            UnavailableError: the store can't be reached; or, where that is not retriable, the loan is of no
+                use any more.
             TallymarkError: whatever else the store says.
         """
         call = StoreBackupRead(self.plan.token, name, position, PIECE_BYTES, skip)
@@ -121,7 +123,10 @@ class Loan:
         return [file for file in plan.files if file.kind == "checkpoint"]
 
     async def release_log(self) -> None:
-        """Tell the store that the log was read. Its partitions share a log, of which it can drop nothing before."""
+        """Tell the store that the log was read.
+
+        Its partitions share a log, of which it can drop nothing before.
+        """
         self._has_log = True
         await self.keep()
 
@@ -143,7 +148,10 @@ class Loan:
         return True
 
     async def end(self) -> None:
-        """Tell the store that it need not keep the state. Else it would do so for minutes, which takes room on its disk."""
+        """Tell the store that it need not keep the state.
+
+        Else it would do so for minutes, which takes room on its disk.
+        """
         if not self._has_ended:
             self._has_ended = True
             with contextlib.suppress(TallymarkError):
@@ -159,7 +167,10 @@ class Cut(NamedTuple):
     loans: list[Loan]  # by partition
 
     def check(self) -> None:
-        """See that all partitions are still lent: a backup that lacks one is of no use. Raises TallymarkError."""
+        """See that all partitions are still lent: a backup that lacks one is of no use.
+
+        Raises TallymarkError.
+        """
         for loan in self.loans:
             if loan.lost is not None:
                 raise loan.lost
@@ -207,8 +218,10 @@ class Cutter:
             changed = first_change(before.items, after.items)
             if changed:
                 raise UnsettledError(
-                    "no backup was made: metrics, loads, features, operations or leaders changed during every attempt to "
-                    f"read the partitions, most recently the key {changed!r}; try again when there are fewer changes"
+                    "no backup was made: metrics, loads, features, operations or leaders changed during "
+                    "every attempt to "
+                    f"read the partitions, most recently the key {changed!r}; try again when there are fewer "
+                    "changes"
                 )
             lasting = [item for item in before.items if not item.lease and item.key != OUTDATED]
             yield Cut(lasting, after.revision, loans)
@@ -231,7 +244,8 @@ class Cutter:
             address = leaders[loan.number]
             if loan.is_listed and counts[address] > _OLD_LOANS_MAX:
                 raise ServerError(
-                    f"the store {address} runs an earlier release, which can't pin all {counts[address]} partitions that "
+                    f"the store {address} runs an earlier release, which can't pin all {counts[address]} "
+                    "partitions that "
                     "it leads at once: finish the upgrade, or back up with that release's own command"
                 )
         raise next(answer for answer in answers if isinstance(answer, BaseException))
@@ -251,7 +265,8 @@ class Cutter:
 def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
     """Return the first key that differs between two reads, of those that say what counts or who leads; "" for none.
 
-    A new operation is a change, too: the partitions might have steps of it, which nobody would finish after a restore.
+    A new operation is a change, too: the partitions might have steps of it, which nobody would finish after a
+    restore.
     """
 
     def seen(items: list[KeyValue]) -> set[tuple[bytes, int]]:
@@ -269,7 +284,8 @@ def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:
     for number in range(partition_count):
         if leader_key(number) not in found:
             raise UnsettledError(
-                f"partition {number} has no leader, so no backup was made: see `tallymark cluster status` and the "
+                f"partition {number} has no leader, so no backup was made: see `tallymark cluster status` "
+                "and the "
                 "stores' logs for the cause",
                 code=ErrorCode.NOT_LEADER,
             )

@@ -3,8 +3,9 @@
 The records keep their uids (`tallymark_runtime.recovery.writing`). The epoch base is raised above
 all epochs in the logs, as after a loss of etcd.
 
-The cluster key is written last. Without that key no cluster exists, and a retry starts over. The retry deletes leftover
-keys, but only keys that a restore writes: other keys may belong to a cluster with a longer prefix.
+The cluster key is written last. Without that key no cluster exists, and a retry starts over. The retry
+deletes leftover keys, but only keys that a restore writes: other keys may belong to a cluster with a longer
+prefix.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[by
     found = [item.key for item in there]
     if CLUSTER in found:
         raise InvalidRequestError(
-            "the coordinator already has a cluster: restore into an empty etcd, or under another coordinator_prefix"
+            "the coordinator already has a cluster: restore into an empty etcd, or under another "
+            "coordinator_prefix"
         )
     own = {EPOCH_BASE, *(item.key for item in items)}
     for item in there:
@@ -47,11 +49,13 @@ async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[by
         name = repr(item.key.decode(errors="replace"))
         if item.lease:
             raise InvalidRequestError(
-                f"a cluster process still uses this coordinator, or did a moment ago: it holds the key {name}; stop "
+                "a cluster process still uses this coordinator, or did a moment ago: it holds the key "
+                f"{name}; stop "
                 "all processes and try again"
             )
         raise InvalidRequestError(
-            f"the coordinator has the key {name} under coordinator_prefix, and this restore doesn't write that "
+            f"the coordinator has the key {name} under coordinator_prefix, and this restore doesn't write "
+            "that "
             "key: restore under another coordinator_prefix"
         )
     return found

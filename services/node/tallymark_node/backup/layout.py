@@ -5,9 +5,10 @@
     objects/<kind>/<CRC-32C>-<bytes>-<name>    files: named by their content, shared between backups
     backups/<number>.json                      a backup's manifest: lists its objects with their checksums
 
-The manifest is written last, and a backup exists once its manifest does. The manifest is one line of JSON that ends
-with the CRC-32C of the preceding text. The newest backup has the highest number, and the numbers may have gaps. This
-module ignores other objects in `backups`, which some targets need in order to assign unique backup numbers.
+The manifest is written last, and a backup exists once its manifest does. The manifest is one line of JSON
+that ends with the CRC-32C of the preceding text. The newest backup has the highest number, and the numbers
+may have gaps. This module ignores other objects in `backups`, which some targets need in order to assign
+unique backup numbers.
 """
 
 from __future__ import annotations
@@ -156,7 +157,10 @@ def numbers(target: Target) -> list[int]:
 
 
 def write_manifest(target: Target, backup: Backup) -> tuple[int, int]:
-    """Write a backup's manifest under the next free number; return the number and the manifest's length. Raises OSError."""
+    """Write a backup's manifest under the next free number; return the number and the manifest's length.
+
+    Raises OSError.
+    """
     first = max(numbers(target), default=0) + 1
     for number in range(first, first + _NUMBERS_TRIED):
         manifest = encode_manifest(msgspec.structs.replace(backup, number=number))
@@ -167,7 +171,8 @@ def write_manifest(target: Target, backup: Backup) -> tuple[int, int]:
             if not _is_there(target, name, manifest):
                 raise
             is_written = True  # the target has the manifest, and only its answer was lost
-        # A number that is taken belongs to another backup, which has ended meanwhile; or to this one, if an answer was lost.
+        # A number that is taken belongs to another backup, which has ended meanwhile; or to this one, if an
+        # answer was lost.
         if is_written or _is_there(target, name, manifest):
             return number, len(manifest)
     raise OSError(f"the backup numbers {first} to {number} are all taken: try again")
@@ -209,7 +214,8 @@ def load_newest(target: Target, known: list[int]) -> Backup:
             except RemoteProtocolError:
                 continue
             raise RemoteProtocolError(
-                f"{error.message}. The newest backup with an intact manifest is {number}: select it with --backup {number}"
+                f"{error.message}. The newest backup with an intact manifest is {number}: select it with "
+                f"--backup {number}"
             ) from None
         raise
 

@@ -1,7 +1,8 @@
 """Creates a new cluster from another cluster's data, for a restore or a move.
 
-The new cluster has one node with one replica of each partition. The cluster and the replicas get new ids, and epochs
-continue above all epochs in the logs. Metrics and features keep their uids, because the logs refer to them.
+The new cluster has one node with one replica of each partition. The cluster and the replicas get new ids, and
+epochs continue above all epochs in the logs. Metrics and features keep their uids, because the logs refer to
+them.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ class NewCluster:
         cluster: the cluster's constants; the id is replaced.
         node_id: the id of the only node.
         rng: for ids.
-        is_separate: whether clients take the new cluster for another one, and keep the old cluster's events from it.
+        is_separate: whether clients take the new cluster for another one, and keep the old cluster's events
+            from it.
 
     Attributes:
         cluster: the new cluster's constants.
@@ -153,7 +155,10 @@ class NewCluster:
 
 
 def check_unused(data_dir: Path, verb: str) -> None:
-    """See that a data directory is missing or empty; `verb` says what is done into it. Raises InvalidRequestError."""
+    """See that a data directory is missing or empty; `verb` says what is done into it.
+
+    Raises InvalidRequestError.
+    """
     if data_dir.exists() and not data_dir.is_dir():
         raise InvalidRequestError(f"{data_dir} is a file: {verb} into a new folder")
     if data_dir.exists() and next(data_dir.iterdir(), None) is not None:

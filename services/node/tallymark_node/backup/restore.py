@@ -1,12 +1,12 @@
 """Creates a data directory from a backup, for `tallymark dev` or for the first store of a cluster.
 
-The restored cluster has a new identity (`new_cluster`). Each partition gets the backup's log, checkpoint and archive,
-the archive under the new replica id. Normal startup recovery does the rest, and the file RESTORED tells the server to
-begin a new history for each partition.
+The restored cluster has a new identity (`new_cluster`). Each partition gets the backup's log, checkpoint and
+archive, the archive under the new replica id. Normal startup recovery does the rest, and the file RESTORED
+tells the server to begin a new history for each partition.
 
-All files are written to a folder next to the data directory, and that folder is renamed last. A data directory is
-therefore complete if it exists. The coordinator's keys go into a file in the directory, or to a running coordinator
-(`keys`).
+All files are written to a folder next to the data directory, and that folder is renamed last. A data
+directory is therefore complete if it exists. The coordinator's keys go into a file in the directory, or to a
+running coordinator (`keys`).
 """
 
 from __future__ import annotations
@@ -165,7 +165,8 @@ class Restorer:
     def _restore_log(self, wal: Wal, part: PartitionBackup) -> int:
         number, end = part.partition, 0
         if not part.log and part.checkpoint:
-            # The partition's log was dropped whole, as others had filled the segments since. It begins at the checkpoint.
+            # The partition's log was dropped whole, as others had filled the segments since. It begins at the
+            # checkpoint.
             manifest = self._manifest(part)
             end = manifest.offset
             wal.reset(number, end, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
@@ -179,7 +180,8 @@ class Restorer:
             for meta, payload in unpack_records(number, memoryview(data)):
                 if meta.base_offset != end:
                     raise RemoteProtocolError(
-                        f"the backup of partition {number} has a record at offset {meta.base_offset}, but the previous record "
+                        f"the backup of partition {number} has a record at offset {meta.base_offset}, but "
+                        "the previous record "
                         f"ends at {end}"
                     )
                 wal.append(meta, [payload])
@@ -236,7 +238,8 @@ class Restorer:
             raise RemoteProtocolError(f"the backup's archive manifest can't be decoded: {error}") from None
         if manifest.format_version > manifests.LACKS_VERSION:
             raise RemoteProtocolError(
-                f"the backup's archive has format version {manifest.format_version}, which this software can't read"
+                f"the backup's archive has format version {manifest.format_version}, which this software "
+                "can't read"
             )
         if {file.name for file in manifest.files} != {item.name for item in part.archive_files}:
             raise RemoteProtocolError(f"the backup of partition {part.partition} lacks files of its archive")
@@ -272,18 +275,23 @@ class Restorer:
         self.digests[part.partition] = partition.digest()
         if partition.digest() != part.digest:
             raise RemoteProtocolError(
-                f"the restored state of partition {part.partition} differs from the state in the backup at offset {part.end}"
+                f"the restored state of partition {part.partition} differs from the state in the backup at "
+                f"offset {part.end}"
             )
 
     # ------------------------------------------------------------ what stands around the partitions
 
     def _write_restored(self, disk: Disk, wal: Wal) -> None:
-        """Have the first start begin a new history of each partition. From there on sealing waits for the operator."""
+        """Have the first start begin a new history of each partition.
+
+        From there on sealing waits for the operator.
+        """
         ends = {}
         for number in self._new.copy_ids:
             index = wal.partitions.get(number)
             ends[number] = 0 if index is None else index.last_append_ns()
-        # The start gives the histories their name: somebody may copy the directory first, and start each copy.
+        # The start gives the histories their name: somebody may copy the directory first, and start each
+        # copy.
         histories.write(disk, histories.Restored(ends=ends))
 
     def _stored_keys(self) -> list[KeyValue]:

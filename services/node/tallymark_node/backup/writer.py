@@ -1,11 +1,11 @@
 """Writes a backup of a running cluster.
 
-A backup contains the keys and partitions of one cut (`cuts`). The partitions are read one at a time. All logs are read
-first, because a store can't drop any part of its log until then. If a store fails during the backup, the writer takes a
-new cut.
+A backup contains the keys and partitions of one cut (`cuts`). The partitions are read one at a time. All logs
+are read first, because a store can't drop any part of its log until then. If a store fails during the backup,
+the writer takes a new cut.
 
-Objects that already exist in the target aren't read again. A file's name identifies its content. The log is read from
-where the newest backup's log ends, provided that the leader's log matches at that offset.
+Objects that already exist in the target aren't read again. A file's name identifies its content. The log is
+read from where the newest backup's log ends, provided that the leader's log matches at that offset.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ class Taker:
         """Take the backup.
 
         Raises:
-            TallymarkError: a leader can't be reached, data is damaged, or the metrics never stopped changing; no backup was made.
+            TallymarkError: a leader can't be reached, data is damaged, or the metrics never stopped changing;
+                no backup was made.
             OSError: the target refuses; no backup was made.
         """
         try:
@@ -238,7 +239,8 @@ class Taker:
             try:
                 archive_files.append(await self._file(loan, file))
             except _ArchiveDamagedError as error:
-                # An archive that lacks a file would look whole, so it is left out. State and log are worth having without it.
+                # An archive that lacks a file would look whole, so it is left out. State and log are worth
+                # having without it.
                 archive, problem, archive_files = b"", error.message, []
             cut.check()
         return PartitionBackup(
@@ -370,8 +372,8 @@ class Taker:
 def lasting_parts(sizes: Sequence[int]) -> int:
     """Return how many of a log's objects, given their bytes, the next backup keeps; it writes the rest again.
 
-    An object is written again only when the later ones are as large, so a backup's size follows the new log, and a log has few
-    small objects.
+    An object is written again only when the later ones are as large, so a backup's size follows the new log,
+    and a log has few small objects.
     """
     kept, later = len(sizes), 0
     for place in reversed(range(len(sizes))):

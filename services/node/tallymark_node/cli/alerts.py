@@ -1,7 +1,7 @@
 """`tallymark alerts`: lists raised alerts, or streams new alerts with `--follow`.
 
-With `--since FILE`, the command saves the subscription's offsets in that file. It writes the offsets after it prints an
-alert, so if the command is killed, the next run repeats at most the last few alerts.
+With `--since FILE`, the command saves the subscription's offsets in that file. It writes the offsets after it
+prints an alert, so if the command is killed, the next run repeats at most the last few alerts.
 """
 
 from __future__ import annotations
@@ -83,11 +83,11 @@ async def alerts(
 ) -> int | None:
     """List raised alerts, or follow new ones.
 
-    Shows the alerts for ACCOUNT, or for all accounts. With --json, prints all alerts as one list. If --limit cuts the
-    list short, a note goes to standard error.
+    Shows the alerts for ACCOUNT, or for all accounts. With --json, prints all alerts as one list. If --limit
+    cuts the list short, a note goes to standard error.
 
-    With --follow, prints new alerts as they are raised; with --json, one document per line. Each alert is printed at
-    least once: if a run with --since FILE is killed, the next run may repeat the last few alerts.
+    With --follow, prints new alerts as they are raised; with --json, one document per line. Each alert is
+    printed at least once: if a run with --since FILE is killed, the next run may repeat the last few alerts.
     """
     from tallymark_protocol.errors import InvalidRequestError
 

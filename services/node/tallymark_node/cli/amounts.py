@@ -58,7 +58,10 @@ async def unit_names(client: AsyncClient) -> dict[str, str]:
 
 
 def parse_amount(text: str, measure: Measure) -> int | None:
-    """Return an amount of a feature as a stored whole number; None for `unlimited`. A currency's symbol may precede the number."""
+    """Return an amount of a feature as a stored whole number; None for `unlimited`.
+
+    A currency's symbol may precede the number.
+    """
     from tallymark_protocol.values.units import amount_in_words
 
     if text == UNLIMITED:

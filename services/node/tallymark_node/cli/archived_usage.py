@@ -68,7 +68,8 @@ def differences_from_archive(
 ) -> list[str]:
     """Return what differs between a statement and the events in an archive's files: "events", "total", or a part's name.
 
-    `corrected` is a file with the output of `tallymark events --json`. Events that name a correction there don't count.
+    `corrected` is a file with the output of `tallymark events --json`. Events that name a correction there
+    don't count.
 
     Raises:
         InvalidRequestError: the folder has no archive, or lacks some of its files.
@@ -215,7 +216,8 @@ def _events(folder: Path, account: int, uids: list[int]) -> Iterator[tuple[int, 
             value = row["value"]
             if (row["value_text"] or "").startswith(ERASED_TEXT):
                 raise InvalidRequestError(
-                    f"account {account} was erased, so the archive lacks its strings: verify the statement with a server"
+                    f"account {account} was erased, so the archive lacks its strings: verify the statement "
+                    "with a server"
                 )
             if row["value_text"] is not None:
                 value = int(row["value_text"]) if row["value_kind"] == "uint64" else row["value_text"]

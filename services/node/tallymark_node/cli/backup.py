@@ -62,22 +62,23 @@ async def backup(
 ) -> int | None:
     """Back up a running cluster to TARGET, a folder or a URL such as s3://bucket/folder.
 
-    The metrics, loads and features in a backup are consistent with its usage, even if they change during the backup.
+    The metrics, loads and features in a backup are consistent with its usage, even if they change during the
+    backup.
 
     The secrets of webhooks, senders and customer tokens are encrypted with the cluster secret (the setting
     `cluster_secret_file`). Without a cluster secret, anyone who can read the backup can read those secrets.
 
-    Each backup is complete, but shares unchanged objects with earlier backups, so later backups are small. Several
-    backups, even of different clusters, can write to one target at the same time. The next backup reuses the objects of
-    an interrupted backup.
+    Each backup is complete, but shares unchanged objects with earlier backups, so later backups are small.
+    Several backups, even of different clusters, can write to one target at the same time. The next backup
+    reuses the objects of an interrupted backup.
 
-    Old backups are never deleted automatically. To delete a backup, delete its manifest, TARGET/backups/NUMBER.json.
-    Delete other objects only if no manifest lists them and no backup is running.
+    Old backups are never deleted automatically. To delete a backup, delete its manifest,
+    TARGET/backups/NUMBER.json. Delete other objects only if no manifest lists them and no backup is running.
 
-    Exit status: 0 if the backup is complete. 4 if the backup can be restored but lacks the raw events of a partition
-    with a damaged archive, as reported on standard error. 1 if no backup was made, because a server refused, data is
-    damaged, a partition has no leader, or metrics kept changing. 3 if no server responds. 130 if the command was
-    interrupted.
+    Exit status: 0 if the backup is complete. 4 if the backup can be restored but lacks the raw events of a
+    partition with a damaged archive, as reported on standard error. 1 if no backup was made, because a server
+    refused, data is damaged, a partition has no leader, or metrics kept changing. 3 if no server responds.
+    130 if the command was interrupted.
     """
     from tallymark_node import output
     from tallymark_node.backup.writer import Taker, document
@@ -120,13 +121,16 @@ async def backup(
         output.document(document(summary))
     else:
         output.line(
-            f"backup {summary.number} is in {shown}: {summary.bytes:,} bytes in {summary.objects:,} objects, of which "
+            f"backup {summary.number} is in {shown}: {summary.bytes:,} bytes in {summary.objects:,} objects, "
+            "of which "
             f"{summary.written_bytes:,} bytes in {summary.written_objects:,} were written now"
         )
     if summary.plain_secrets:
         tell(
-            f"note: the backup contains {summary.plain_secrets:,} secrets of webhooks, senders or customer tokens "
-            "in plain text: to encrypt them, give the cluster a secret and set TALLYMARK_CLUSTER_SECRET_FILE for "
+            f"note: the backup contains {summary.plain_secrets:,} secrets of webhooks, senders or customer "
+            "tokens "
+            "in plain text: to encrypt them, give the cluster a secret and set TALLYMARK_CLUSTER_SECRET_FILE "
+            "for "
             "this command"
         )
     for lacking in summary.incomplete:
@@ -144,7 +148,10 @@ def _incomplete(partition: int, reason: str, raw_events_from: int) -> str:
 
 
 async def find_coordinator(options: Options, url: str | None, prefix: str | None) -> Coordinator:
-    """Return the coordinator that options or settings name, or that a store of the server embeds. Raises UnavailableError, Failure."""
+    """Return the coordinator that options or settings name, or that a store of the server embeds.
+
+    Raises UnavailableError, Failure.
+    """
     from tallymark_node.config import load, open_coordinator_of
     from tallymark_runtime.coordinator.factory import EMBEDDED
     from tallymark_runtime.system.randomness import new_random
@@ -157,7 +164,10 @@ async def find_coordinator(options: Options, url: str | None, prefix: str | None
 
 
 async def _embedded(options: Options) -> Coordinator:
-    """Return the coordinator that a store embeds. A gateway knows the stores, and one of them has the coordinator."""
+    """Return the coordinator that a store embeds.
+
+    A gateway knows the stores, and one of them has the coordinator.
+    """
     from tallymark_protocol.errors import NotAllowedError, TallymarkError, UnavailableError
     from tallymark_protocol.messages import ClusterInfo, ClusterStatus
     from tallymark_runtime.cluster.records import CLUSTER
@@ -189,8 +199,10 @@ async def _embedded(options: Options) -> Coordinator:
         return coordinator
     if isinstance(error, NotAllowedError):
         raise NotAllowedError(
-            "this command needs the cluster's secret, and a key is not enough: set TALLYMARK_CLUSTER_SECRET_FILE "
-            f"to the same file for the server, when it starts, and for this command (the server says: {error})"
+            "this command needs the cluster's secret, and a key is not enough: set "
+            "TALLYMARK_CLUSTER_SECRET_FILE "
+            "to the same file for the server, when it starts, and for this command (the server says: "
+            f"{error})"
         )
     await probe(options)  # the server may have ended meanwhile
     if not stores:
@@ -263,25 +275,25 @@ def restore(
 ) -> None:
     """Restore a backup into a new data directory.
 
-    TARGET is the folder or URL that holds the backups. Whatever the old cluster's shape, the directory contains a new
-    cluster with one replica of each partition. Start `tallymark dev`, or a single store with an embedded coordinator,
-    on the directory afterwards.
+    TARGET is the folder or URL that holds the backups. Whatever the old cluster's shape, the directory
+    contains a new cluster with one replica of each partition. Start `tallymark dev`, or a single store with
+    an embedded coordinator, on the directory afterwards.
 
-    With --coordinator, the directory is for the first store of a new cluster on etcd. No key in etcd may start with the
-    setting `coordinator_prefix` yet. Start that store, then start the other stores with empty data directories, and
-    then run `tallymark cluster rebalance --copies 3`.
+    With --coordinator, the directory is for the first store of a new cluster on etcd. No key in etcd may
+    start with the setting `coordinator_prefix` yet. Start that store, then start the other stores with empty
+    data directories, and then run `tallymark cluster rebalance --copies 3`.
 
-    Secrets in a backup are encrypted with the old cluster's secret: set TALLYMARK_CLUSTER_SECRET_FILE to that secret's
-    file.
+    Secrets in a backup are encrypted with the old cluster's secret: set TALLYMARK_CLUSTER_SECRET_FILE to that
+    secret's file.
 
-    If TARGET holds backups of several clusters, --list shows the cluster of each backup. Without --backup, the command
-    restores the newest backup of any cluster.
+    If TARGET holds backups of several clusters, --list shows the cluster of each backup. Without --backup,
+    the command restores the newest backup of any cluster.
 
-    Stop all roles before you replace the old directory with the new one, because running roles keep the newer state in
-    memory.
+    Stop all roles before you replace the old directory with the new one, because running roles keep the newer
+    state in memory.
 
-    If a restore into etcd fails partway, retry it with the same backup and node id. If the command then reports that a
-    cluster already exists, choose another --coordinator-prefix.
+    If a restore into etcd fails partway, retry it with the same backup and node id. If the command then
+    reports that a cluster already exists, choose another --coordinator-prefix.
     """
     options = current_options(server, as_json, timeout)
     from tallymark_node import output
@@ -354,14 +366,18 @@ def restore(
             start = f"the store {settings.node_id} on it first"
         output.line(f"{_told(backup)} is in {data_dir}: start {start}")
         output.line(
-            "once applications have resent the events that came after the backup, run `tallymark cluster end-restore`"
+            "once applications have resent the events that came after the backup, run `tallymark cluster "
+            "end-restore`"
         )
     for part in backup.incomplete:
         click.echo(printable(_incomplete(part.partition, part.archive_problem, part.raw_start)), err=True)
 
 
 def _erased_accounts(place: str) -> list[int]:
-    """Return the accounts of a list of erasures. An empty list is refused: a mistyped place would bring customers back."""
+    """Return the accounts of a list of erasures.
+
+    An empty list is refused: a mistyped place would bring customers back.
+    """
     from tallymark_protocol.errors import NotFoundError
     from tallymark_runtime.catalogs.erasures import read_list
     from tallymark_runtime.object_stores.targets import without_secrets
@@ -370,7 +386,8 @@ def _erased_accounts(place: str) -> list[int]:
     found = read_list(open_target(place)) if place else []
     if place and not found:
         raise NotFoundError(
-            f"{without_secrets(place)} lists no erased account: give the correct location, or --erasure-list '' "
+            f"{without_secrets(place)} lists no erased account: give the correct location, or --erasure-list "
+            "'' "
             "if no account was erased"
         )
     return found

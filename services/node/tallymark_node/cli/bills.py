@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 async def bill(options: Options, account: int | str, period: str, by: tuple[str, ...]) -> None:
     """Show the bill of ACCOUNT for PERIOD: current (the default), last, or a month such as 2026-11.
 
-    A month selects the account's billing periods that end in that month. That is usually one period, but can be none or
-    two after a change of the billing day.
+    A month selects the account's billing periods that end in that month. That is usually one period, but can
+    be none or two after a change of the billing day.
     """
     from tallymark import InvalidRequestError
     from tallymark_node import output
@@ -86,9 +86,10 @@ async def list_bills(options: Options, period: str) -> None:
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def close(options: Options, month: str, account: int | str | None, yes: bool) -> int | None:
-    """Close the bills of MONTH whose billing periods have ended. MONTH is a month such as 2026-11, or last-month.
+    """Close the bills of MONTH whose billing periods have ended.
 
-    A closed bill never changes: a later change becomes an adjustment on a later bill.
+    MONTH is a month such as 2026-11, or last-month. A closed bill never changes: a later change becomes an
+    adjustment on a later bill.
 
     Exit status: 1 if some bills can't be computed.
     """
@@ -98,7 +99,8 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
 
     if not yes and sys.stdin.isatty():
         ask(
-            f"Close {'the bills' if account is None else f'the bill of {account}'} of {month}? This can't be undone"
+            f"Close {'the bills' if account is None else f'the bill of {account}'} of {month}? This can't be "
+            "undone"
         )
     async with connected(options) as client:
         found = await client.close_bills(month, account=account)
@@ -109,7 +111,8 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
     output.line(f"closed {many(found.closed, 'bill')}{before}")
     if found.running:
         output.line(
-            f"still running, and left open: {many(found.running, 'bill')}; run this command again after they end"
+            f"still running, and left open: {many(found.running, 'bill')}; run this command again after they "
+            "end"
         )
     for name, reason in found.unanswered.items():
         output.line(output.printable(f"the bill of {name} stays open{': ' * bool(reason)}{reason}"))

@@ -94,7 +94,10 @@ async def set_(
 async def remove(
     options: Options, account: int | str, feature: str, code: str, by_customer: bool, temporary: bool
 ) -> None:
-    """Remove ACCOUNT's own cap CODE, and show the caps that remain. A feature's or a plan's cap with this code holds again."""
+    """Remove ACCOUNT's own cap CODE, and show the caps that remain.
+
+    A feature's or a plan's cap with this code holds again.
+    """
     async with connected(options) as client:
         found = await client.caps.remove(account, feature, code, by_customer=by_customer, temporary=temporary)
         measures = await feature_measures(client)

@@ -61,7 +61,8 @@ async def load_cloud_events(
     look = await asyncio.to_thread(preview_types, table, counting)
     if not look.counted:
         return None
-    # The server refuses types that would count in part, because the key doesn't cover all metrics that count them.
+    # The server refuses types that would count in part, because the key doesn't cover all metrics that count
+    # them.
     await client._call(
         MetricList(types=[kind for kind in look.types if kind in counting]), MetricsResult, None
     )

@@ -1,7 +1,8 @@
 """`tallymark cluster`: the command group, and the commands that show stores and move replicas between them.
 
-A command sends a change to any gateway, which plans the change and records the desired placement. The command then
-polls the cluster's status until the placement is reached. Interrupting the command doesn't cancel the change.
+A command sends a change to any gateway, which plans the change and records the desired placement. The command
+then polls the cluster's status until the placement is reached. Interrupting the command doesn't cancel the
+change.
 """
 
 from __future__ import annotations
@@ -78,8 +79,8 @@ async def status(options: Options, check: bool) -> int | None:
 async def drain(options: Options, node: str, wait: bool, within: float | None) -> int | None:
     """Move all replicas off a store.
 
-    When the command finishes, the store NODE is empty and you can stop it. The store gets no new replicas until you run
-    `tallymark cluster undrain`.
+    When the command finishes, the store NODE is empty and you can stop it. The store gets no new replicas
+    until you run `tallymark cluster undrain`.
     """
     from tallymark_protocol.messages import ClusterDrain
 
@@ -90,7 +91,10 @@ async def drain(options: Options, node: str, wait: bool, within: float | None) -
 @click.argument("node")
 @client_command
 async def undrain(options: Options, node: str) -> int | None:
-    """Allow new replicas on the store NODE again. Run `tallymark cluster rebalance` to give the store its share."""
+    """Allow new replicas on the store NODE again.
+
+    Run `tallymark cluster rebalance` to give the store its share.
+    """
     from tallymark_protocol.messages import ClusterDrain
 
     done = f"{node} can receive replicas again; `tallymark cluster rebalance` gives it its share"
@@ -108,8 +112,9 @@ async def undrain(options: Options, node: str) -> int | None:
 async def rebalance(options: Options, copies: int | None, wait: bool, within: float | None) -> int | None:
     """Spread replicas and leaders evenly over the stores, with as few moves as possible.
 
-    A new store gets its share this way. Replicas on a store that is down stay there (see `tallymark cluster replace`),
-    unless you reduce the number of replicas: those replicas are then removed first.
+    A new store gets its share this way. Replicas on a store that is down stay there (see
+    `tallymark cluster replace`), unless you reduce the number of replicas: those replicas are then removed
+    first.
     """
     from tallymark_protocol.messages import ClusterRebalance
 
@@ -141,7 +146,8 @@ async def replace(
     return await _change(options, call, wait=wait, within=within, done=f"{node} is replaced")
 
 
-# --- the gateway ---------------------------------------------------------------------------------------------
+# --- the gateway
+# ---------------------------------------------------------------------------------------------
 
 
 class _Gateway:
@@ -171,7 +177,8 @@ class _Gateway:
                 try:
                     return await peer.call(call, kind, timeout_s=max(left, 0.001))
                 except InvalidRequestError as error:
-                    # The gateway found an error in the request, so the status is not that of a wrong command line.
+                    # The gateway found an error in the request, so the status is not that of a wrong command
+                    # line.
                     refused = failure(error, as_json=self._options.as_json)
                     refused.exit_code = STATUS_REFUSED  # type: ignore[misc]
                     raise refused from error
@@ -237,7 +244,8 @@ async def end_restore(options: Options) -> int | None:
     return STATUS_REFUSED if left else None
 
 
-# --- changes -------------------------------------------------------------------------------------------------
+# --- changes
+# -------------------------------------------------------------------------------------------------
 
 
 async def _change(options: Options, call: Call, *, wait: bool, within: float | None, done: str) -> int | None:

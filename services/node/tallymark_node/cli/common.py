@@ -1,9 +1,9 @@
 """Code that all commands share: global options, the server connection, and error reporting.
 
-A client command is an async function decorated with `client_command`. It receives the invocation's `Options` and
-returns its exit status (None for 0). A `TallymarkError` ends the command and is printed as one line on standard error.
-Exit statuses: 0 success, 1 partial success or refused by the server, 2 invalid command line, 3 no server responded, 4 a
-backup was made but is incomplete.
+A client command is an async function decorated with `client_command`. It receives the invocation's `Options`
+and returns its exit status (None for 0). A `TallymarkError` ends the command and is printed as one line on
+standard error. Exit statuses: 0 success, 1 partial success or refused by the server, 2 invalid command line,
+3 no server responded, 4 a backup was made but is incomplete.
 """
 
 from __future__ import annotations
@@ -261,7 +261,10 @@ def _silence(stream: Any) -> None:
 
 
 def failure(error: TallymarkError, *, as_json: bool = False, text: str = "", more: str = "") -> Failure:
-    """Return an error of the project's tree as a message for people. `text` replaces its words, and `more` has further lines."""
+    """Return an error of the project's tree as a message for people.
+
+    `text` replaces its words, and `more` has further lines.
+    """
     from tallymark_protocol.errors import (
         BackpressureError,
         ErrorCode,

@@ -66,9 +66,10 @@ class _Difference(NamedTuple):
 async def compare(options: Options, file: str, code: str, listed_only: bool) -> int | None:
     """Compare the totals in FILE, exported from another system, with the totals of METRIC.
 
-    FILE is a table of totals by account and time window, such as an OpenMeter query saved as CSV. It needs columns for
-    the account, the value and the start of the window. A column for the end of the window is recommended. Usage between
-    the first and the last window that has no row in FILE also counts as a difference.
+    FILE is a table of totals by account and time window, such as an OpenMeter query saved as CSV. It needs
+    columns for the account, the value and the start of the window. A column for the end of the window is
+    recommended. Usage between the first and the last window that has no row in FILE also counts as a
+    difference.
 
     Exit status: 1 if there are differences.
     """
@@ -189,7 +190,8 @@ def _read(name: str) -> _Totals:
             continue
         if not account:
             raise InvalidRequestError(
-                f"a row for {start:.40} has no {columns['account']}: the totals must be by account; in OpenMeter, "
+                f"a row for {start:.40} has no {columns['account']}: the totals must be by account; in "
+                "OpenMeter, "
                 "group the query by subject"
             )
         try:
@@ -206,7 +208,10 @@ def _column(names: Sequence[str], known: Sequence[str]) -> str | None:
 
 
 def _window(start: str, end: str | None) -> _Window:
-    """Return the instants of a window. An end such as 23:59:59 means the second after it; without an end, it is a day or a month."""
+    """Return the instants of a window.
+
+    An end such as 23:59:59 means the second after it; without an end, it is a day or a month.
+    """
     from tallymark_protocol.periods.boundaries import DAY_NS, month_of
     from tallymark_protocol.periods.instants import to_ns
     from tallymark_protocol.periods.zones import UTC

@@ -121,7 +121,8 @@ async def explain(
         )
     if found.closed is None and any(_overlap(one.change.period, found.period) for one in adjustments):
         output.line(
-            "sealed totals keep the corrected events: `tallymark bills adjustments --all` lists their adjustments"
+            "sealed totals keep the corrected events: `tallymark bills adjustments --all` lists their "
+            "adjustments"
         )
     if refused.duplicates:
         output.line(f"{refused.duplicates:,} duplicate events were ignored")
@@ -223,7 +224,8 @@ async def revert(options: Options, code: str, name: str, account: int | str | No
         shown.changes(effect)
         if effect.terms.with_load:
             output.line(
-                f"the load {effect.terms.with_load} was reverted first: the totals before and after both exclude it"
+                f"the load {effect.terms.with_load} was reverted first: the totals before and after both "
+                "exclude it"
             )
         if erased:
             output.line(f"the totals of {many(erased, 'erased account')} stay as they are")

@@ -110,7 +110,8 @@ class EffectShown(NamedTuple):
             output.line("closed bills don't change: `tallymark bills adjustments` lists the adjustments")
         for code in effect.uncorrected:
             output.line(
-                f"{code} was backfilled without these events: the server backfills it again; see `tallymark operations`"
+                f"{code} was backfilled without these events: the server backfills it again; see `tallymark "
+                "operations`"
             )
 
     def adjustments(self, found: Sequence[Adjustment]) -> None:

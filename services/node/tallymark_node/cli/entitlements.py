@@ -34,8 +34,9 @@ _ROUNDED_FROM: Final = 10  # a lower pace of whole units has two significant dig
 async def entitlement(options: Options, account: int | str, feature: str | None, period: str | None) -> int:
     """Show what an account has left of its features.
 
-    Without FEATURE, shows all features, the caps and the subscriptions of ACCOUNT. With FEATURE, also lists its grants and
-    the latest refusals. "Used" is the included usage plus the overage. Estimates assume the recent pace.
+    Without FEATURE, shows all features, the caps and the subscriptions of ACCOUNT. With FEATURE, also lists
+    its grants and the latest refusals. "Used" is the included usage plus the overage. Estimates assume the
+    recent pace.
 
     Exit status: 1 if the account may not use FEATURE.
     """

@@ -36,8 +36,8 @@ _FINISHED: Final = (
 async def erase(options: Options, account: int | str, wait: str, yes: bool, name_only: bool) -> int | None:
     """Permanently erase the name of ACCOUNT, and the ids and properties of its events.
 
-    The totals remain under the account's number, and the account accepts no more events. The cluster continues the
-    erasure after this command exits.
+    The totals remain under the account's number, and the account accepts no more events. The cluster
+    continues the erasure after this command exits.
 
     Exit status: 4 if some data remains; run the command again to see where.
     """
@@ -126,7 +126,8 @@ async def _forget(options: Options, name: str) -> None:
         output.document({"account": found.account, **output.exact(account_id=found.account_id)})
     else:
         output.line(
-            f"removed the name {output.printable(name)}; its usage remains under the number {found.account_id}"
+            f"removed the name {output.printable(name)}; its usage remains under the number "
+            f"{found.account_id}"
         )
 
 

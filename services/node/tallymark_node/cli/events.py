@@ -42,8 +42,8 @@ async def events(
 ) -> int | None:
     """List the events of ACCOUNT in the order in which they were stored.
 
-    With --json, prints all events, one document per line. If --limit cuts the list short, a note goes to standard
-    error.
+    With --json, prints all events, one document per line. If --limit cuts the list short, a note goes to
+    standard error.
     """
     from tallymark.history.corrections import voided_among
     from tallymark_documents.copied_events import copies_among

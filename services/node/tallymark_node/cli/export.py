@@ -81,17 +81,18 @@ async def export(
 
     PERIOD is a month such as 2026-11, or one of last-month, last, month and current.
 
-    The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals are in the
-    metric's units. With --feature, the columns are account, account_id, feature, from, to, used, included and over.
+    The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals
+    are in the metric's units. With --feature, the columns are account, account_id, feature, from, to, used,
+    included and over.
 
-    With --plans, the columns are account, account_id, plan, from, to, quantity, version, term, is_trial, is_default,
-    subscriber (the account that had the plan), and bill_from and bill_to (the period of which the row is a part).
-    With --plans and --feature, each row of the feature is divided among its plan
-    lines, and a row without a plan has the rest.
+    With --plans, the columns are account, account_id, plan, from, to, quantity, version, term, is_trial,
+    is_default, subscriber (the account that had the plan), and bill_from and bill_to (the period of which the
+    row is a part). With --plans and --feature, each row of the feature is divided among its plan lines, and a
+    row without a plan has the rest.
 
-    An adjustment on a closed bill is a row with the earlier period and the differences. With --adjustments, the column
-    `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the run settled, and they
-    appear on no bill.
+    An adjustment on a closed bill is a row with the earlier period and the differences. With --adjustments,
+    the column `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the
+    run settled, and they appear on no bill.
     """
     from tallymark_documents.exports import (
         FEATURE_COLUMNS,
@@ -145,24 +146,30 @@ async def export(
         written = await write_lines(client, codes, lines, partial(_writer, output, columns, decimals))
     if rows.hard_lines and not has_hard:
         tell(
-            f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit or in a trial: --hard-limit shows how much"
+            f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit or in a trial: "
+            "--hard-limit shows how much"
         )
     if "closed" in rows.states and len(rows.states) > 1:
         tell(
-            "only some of the bills are closed: the others may still change, and this export has no adjustments for them"
+            "only some of the bills are closed: the others may still change, and this export has no "
+            "adjustments for them"
         )
     if output is not None:
         tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
     if written.running and len(written.ends) > 1:
         tell(
-            f"{written.running:,} of the lines are for billing months that haven't ended: the last one ends at "
+            f"{written.running:,} of the lines are for billing months that haven't ended: the last one ends "
+            "at "
             f"{max(written.ends)}"
         )
 
 
 @contextlib.contextmanager
 def _writer(path: Path | None, columns: list[str], decimals: int = DECIMALS_MAX) -> Iterator[Any]:
-    """Yield a function that writes rows. They appear, in a file or on standard output, once they are whole. Parquet has `decimals`."""
+    """Yield a function that writes rows.
+
+    They appear, in a file or on standard output, once they are whole. Parquet has `decimals`.
+    """
     from tallymark_documents.exports import csv_rows
 
     if path is None:

@@ -45,7 +45,8 @@ _DEFINITION = (
         "--unit",
         metavar="NAME[/DECIMALS]",
         help="Unit of the feature's amounts: a currency, such as USD/9, or a word, such as credits. DECIMALS are those of "
-        "the rates, and can't change: with USD/9, a RATE of 2500 is $0.0000025, and an AMOUNT of 5 or '$5' is $5.00.",
+        "the rates, and can't change: with USD/9, a RATE of 2500 is $0.0000025, and an AMOUNT of 5 or '$5' "
+        "is $5.00.",
     ),
     click.option(
         "--default",
@@ -194,11 +195,12 @@ async def create(options: Options, **definition: Any) -> None:
 )
 @client_command
 async def update(options: Options, **definition: Any) -> None:
-    """Replace the whole definition of the feature CODE. The change applies to new events, and existing grants stay.
+    """Replace the whole definition of the feature CODE.
 
-    The feature keeps its caps, unless --cap replaces one with the same code or --remove-cap names it. It keeps
-    its unit, unless --unit renames it, or --unit '' removes a unit without decimals. The feature and its caps
-    keep their names, unless --name or the term name= sets another.
+    The change applies to new events, and existing grants stay. The feature keeps its caps, unless --cap
+    replaces one with the same code or --remove-cap names it. It keeps its unit, unless --unit renames it, or
+    --unit '' removes a unit without decimals. The feature and its caps keep their names, unless --name or the
+    term name= sets another.
     """
     async with connected(options) as client:
         before = await client.features.get(definition["code"])
@@ -288,7 +290,10 @@ async def delete(options: Options, code: str, yes: bool) -> None:
 
 
 def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
-    """Return the draws that --draw and --rate mean. Where a metric has a --rate, the rate of its --draw holds for other values."""
+    """Return the draws that --draw and --rate mean.
+
+    Where a metric has a --rate, the rate of its --draw holds for other values.
+    """
     from tallymark import Draw
 
     named = [draw.partition("=") for draw in draws]

@@ -47,7 +47,10 @@ async def grant(
     expires: int | None,
     overage: str | None,
 ) -> None:
-    """Grant ACCOUNT an AMOUNT of FEATURE. AMOUNT is a number, such as 1000 or '$5' in quotes, or `unlimited`."""
+    """Grant ACCOUNT an AMOUNT of FEATURE.
+
+    AMOUNT is a number, such as 1000 or '$5' in quotes, or `unlimited`.
+    """
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -139,7 +142,10 @@ async def change(
     expires: int | None,
     never_expires: bool,
 ) -> None:
-    """Change the grant ID, effective immediately. Terms that you don't specify, and the usage so far, stay unchanged."""
+    """Change the grant ID, effective immediately.
+
+    Terms that you don't specify, and the usage so far, stay unchanged.
+    """
     if (hard and overage is not None) or (never_expires and expires is not None):
         raise click.UsageError("--hard excludes --overage, and --never-expires excludes --expires")
     async with connected(options) as client:
@@ -164,7 +170,10 @@ async def change(
 @click.argument("grant_id", metavar="ID")
 @client_command
 async def end(options: Options, account: int | str, feature: str, grant_id: str) -> None:
-    """End the grant ID immediately. Its remaining amount is forfeited, and the usage that it covered stays covered."""
+    """End the grant ID immediately.
+
+    Its remaining amount is forfeited, and the usage that it covered stays covered.
+    """
     from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:

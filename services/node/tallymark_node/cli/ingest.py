@@ -191,25 +191,28 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
 )
 @client_command
 async def ingest(options: Options, file: str, **given: Any) -> int | None:
-    """Load usage from FILE: CSV, JSON, an Excel workbook or Parquet, optionally compressed. Use - for standard input.
+    """Load usage from FILE: CSV, JSON, an Excel workbook or Parquet, optionally compressed.
 
-    Without options, the command detects the columns, shows a preview, and asks for confirmation. With --metric or
-    --metric-column, it loads immediately, and detects the columns that you don't specify.
+    Use - for standard input. Without options, the command detects the columns, shows a preview, and asks for
+    confirmation. With --metric or --metric-column, it loads immediately, and detects the columns that you
+    don't specify.
 
-    It is safe to load a file again, after an interruption or after the file has grown: stored events aren't counted
-    twice. An event is identified by its --id column. Without --id, it is identified by its account, metric, time,
-    value, properties, and position among identical events in the file. An identical event in two files therefore counts
-    once, unless --source distinguishes the files. The server remembers an id for 35 days after it last received the id.
+    It is safe to load a file again, after an interruption or after the file has grown: stored events aren't
+    counted twice. An event is identified by its --id column. Without --id, it is identified by its account,
+    metric, time, value, properties, and position among identical events in the file. An identical event in
+    two files therefore counts once, unless --source distinguishes the files. The server remembers an id for
+    35 days after it last received the id.
 
-    Standard input can stay open indefinitely: rows are sent within a second of their arrival. If a CSV file might be
-    truncated, because it comes from a pipe or is still being written, its last line must end with a newline.
+    Standard input can stay open indefinitely: rows are sent within a second of their arrival. If a CSV file
+    might be truncated, because it comes from a pipe or is still being written, its last line must end with a
+    newline.
 
-    Rows that can't be stored are written to a CSV file, with the extra columns rejected_line and rejected_reason. All
-    other rows are stored. Fix the rows in that file and load it: the file remembers the options and the load that its
-    rows belong to.
+    Rows that can't be stored are written to a CSV file, with the extra columns rejected_line and
+    rejected_reason. All other rows are stored. Fix the rows in that file and load it: the file remembers the
+    options and the load that its rows belong to.
 
-    With --load, the events don't count until you run `tallymark loads apply METRIC NAME`. `tallymark loads revert`
-    removes them from the totals again.
+    With --load, the events don't count until you run `tallymark loads apply METRIC NAME`.
+    `tallymark loads revert` removes them from the totals again.
 
     Exit status: 0 if all events are stored; 1 if some rows were rejected.
     """
@@ -225,7 +228,10 @@ async def ingest(options: Options, file: str, **given: Any) -> int | None:
 
 @contextmanager
 def _opened(file: str, request: Request) -> Iterator[SourceFile]:
-    """Open the file. A pipe that has to be read twice is copied first: its end may show what its columns or numbers mean."""
+    """Open the file.
+
+    A pipe that has to be read twice is copied first: its end may show what its columns or numbers mean.
+    """
     from tallymark_files.formats.detection import can_stream
     from tallymark_files.streams.compression import copied
     from tallymark_node.input_files import Pipe, input_file, whole

@@ -47,8 +47,10 @@ def warn_of_repeats(plan: FilePlan, manner: Manner, metrics: Collection[str]) ->
         is_counting = schema is not None and schema.source is not None and schema.source.type
         if is_counting and not manner.cloud_source:
             tell(
-                f"{code} also counts CloudEvents. Rows that applications already sent as CloudEvents count twice, "
-                "unless you give the column of event ids (--id) and the CloudEvents' `source` (--cloud-source)"
+                f"{code} also counts CloudEvents. Rows that applications already sent as CloudEvents count "
+                "twice, "
+                "unless you give the column of event ids (--id) and the CloudEvents' `source` "
+                "(--cloud-source)"
             )
             return
 
@@ -77,7 +79,10 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
         ),
         (
             properties.unsure,
-            "They are counted again, although they may be the same usage. Use --load and --replace for exports that change",
+            (
+                "They are counted again, although they may be the same usage. Use --load and --replace for "
+                "exports that change"
+            ),
         ),
     ):
         for keys in dict.fromkeys(found.keys for found in kind):
@@ -87,7 +92,8 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
             how = "without" if set(keys) <= set(columns) else "with"
             how = "with another value of" if some[0].is_revision else how
             tell(
-                f"{events:,} event{'s' * (events != 1)} of {some[0].metric}, such as one for {some[0].account}{time}, "
+                f"{events:,} event{'s' * (events != 1)} of {some[0].metric}, such as one for "
+                f"{some[0].account}{time}, "
                 f"{'are' if events != 1 else 'is'} already stored, {how} {' and '.join(keys)}. {advice}"
             )
 
@@ -121,7 +127,10 @@ def report(
     is_derived: bool,
     other_id: str | None = None,
 ) -> None:
-    """Print how many rows and events had which outcome. `other_id` is a column that may have ids of events, and wasn't used for them."""
+    """Print how many rows and events had which outcome.
+
+    `other_id` is a column that may have ids of events, and wasn't used for them.
+    """
     from tallymark_node import output
 
     rate = tally.rows / seconds if seconds > 0 else 0.0
@@ -165,7 +174,8 @@ def report(
             (
                 "sums",
                 (
-                    f"{tally.unfit_sums:,} total {'row differs' if one else 'rows differ'} from the sum of the rows "
+                    f"{tally.unfit_sums:,} total {'row differs' if one else 'rows differ'} from the sum of "
+                    "the rows "
                     "above: the file may be missing rows"
                 ),
             )

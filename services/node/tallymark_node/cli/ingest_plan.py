@@ -74,7 +74,8 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
         )
     if look.repeated:
         output.line(
-            f"duplicates: {_counted(look.repeated, 'event')} with an id that occurs earlier in the file; each id counts once"
+            f"duplicates: {_counted(look.repeated, 'event')} with an id that occurs earlier in the file; "
+            "each id counts once"
         )
     if look.rejected:
         output.line(f"refused: {_counted(look.rejected, 'row')}")

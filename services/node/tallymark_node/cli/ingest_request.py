@@ -158,7 +158,8 @@ def as_before(
     load = before["load_name"]
     if load is not None and given["replaces"]:
         raise click.UsageError(
-            f"{file} contains rows that were rejected from the load {load}, and --replace would leave only these "
+            f"{file} contains rows that were rejected from the load {load}, and --replace would leave only "
+            "these "
             "rows in the load: omit --replace to add them"
         )
     if given["load_name"] not in (None, load):

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 async def join(options: Options, account: int | str, into: int | str, leave_credits: bool) -> None:
     """Bill the usage of ACCOUNT to another account, in all unsealed periods, and move its credits to that account.
 
-    Events stay stored under the account that they were sent for. Each account keeps its own limits and alerts.
+    Events stay stored under the account that they were sent for. Each account keeps its own limits and
+    alerts.
     """
     async with connected(options) as client:
         await _show(

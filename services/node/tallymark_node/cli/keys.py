@@ -20,8 +20,8 @@ _COLUMNS = ("name", "allows", "accounts", "metrics", "created", "expires")
 def keys() -> None:
     """Manage API keys and customer tokens.
 
-    Callers pass a key in TALLYMARK_KEY, or over HTTP as `Authorization: Bearer tm_…`. Until you run `tallymark keys
-    require`, the cluster serves everyone who can reach it.
+    Callers pass a key in TALLYMARK_KEY, or over HTTP as `Authorization: Bearer tm_…`. Until you run
+    `tallymark keys require`, the cluster serves everyone who can reach it.
     """
 
 
@@ -147,8 +147,8 @@ async def require(options: Options, off: bool) -> None:
 async def token(options: Options, account: int | str, expires: str, sets_caps: bool) -> None:
     """Create and print a customer token, which lets a customer read ACCOUNT.
 
-    The command needs a key with the right `read` in TALLYMARK_KEY, and the token stops working when that key does.
-    Customers send the token over HTTP as `Authorization: Bearer tmc_…`.
+    The command needs a key with the right `read` in TALLYMARK_KEY, and the token stops working when that key
+    does. Customers send the token over HTTP as `Authorization: Bearer tmc_…`.
     """
     from tallymark_node import output
 

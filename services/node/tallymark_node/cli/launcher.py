@@ -53,8 +53,8 @@ def run_server(
     except TallymarkError as error:
         problem = failure(error)
         if problem.exit_code == STATUS_UNAVAILABLE and not error.retriable:
-            # The error's status is that of a client without a server. Here the server itself can't start, as its
-            # folder is in use.
+            # The error's status is that of a client without a server. Here the server itself can't start, as
+            # its folder is in use.
             problem = Failure(problem.message, STATUS_REFUSED)
         raise problem from error
     except BrokenPipeError:  # the reader of the output has gone, as after `| head`: click ends quietly

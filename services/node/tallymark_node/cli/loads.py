@@ -75,8 +75,8 @@ async def list_(options: Options, metric: str) -> None:
 async def apply(options: Options, metric: str, name: str, yes: bool) -> None:
     """Apply the load NAME, so that its events count for METRIC. It replaces any earlier version of the load.
 
-    If the metric already has some of the load's events from another source, the command reports them and asks for
-    confirmation.
+    If the metric already has some of the load's events from another source, the command reports them and asks
+    for confirmation.
     """
     from tallymark_protocol.periods.boundaries import ALL_TIME
 

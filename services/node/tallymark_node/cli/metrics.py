@@ -160,8 +160,8 @@ async def create(
 ) -> int | None:
     """Create the metric CODE.
 
-    If the metric already exists with the same schema, the command does nothing. If it exists with a different schema,
-    the command fails.
+    If the metric already exists with the same schema, the command does nothing. If it exists with a different
+    schema, the command fails.
     """
     import msgspec
 
@@ -189,7 +189,8 @@ async def create(
         time_unit=time_unit,
         ends_with_period=ends_with_period,
     )
-    # Events of sealed periods are refused, so the periods of a metric are sealed once it has its earlier events.
+    # Events of sealed periods are refused, so the periods of a metric are sealed once it has its earlier
+    # events.
     first = schema if counted is None else msgspec.structs.replace(schema, grace_seconds=None)
     async with connected(options) as client:
         try:
@@ -363,7 +364,10 @@ async def update(
 
 
 def _with_values(schema: MetricSchema, additions: dict[str, list[str]]) -> list[DimensionFilter]:
-    """Return a metric's dimensions with further values. Raises InvalidRequestError where a dimension takes none."""
+    """Return a metric's dimensions with further values.
+
+    Raises InvalidRequestError where a dimension takes none.
+    """
     from tallymark import DimensionFilter, InvalidRequestError
 
     declared = [item.key for item in schema.filters]

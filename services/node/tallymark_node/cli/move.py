@@ -71,19 +71,20 @@ async def move(
 ) -> None:
     """Move all data to a new data directory with more partitions.
 
-    The command copies the data and follows new writes while the old server keeps running. Then the old server refuses
-    calls, the remaining data is copied, and the old server's processes exit. Start the new server immediately at the
-    old address; SDKs wait for it and then continue:
+    The command copies the data and follows new writes while the old server keeps running. Then the old server
+    refuses calls, the remaining data is copied, and the old server's processes exit. Start the new server
+    immediately at the old address; SDKs wait for it and then continue:
 
     `tallymark cluster move --partitions 16 --data-dir NEW && tallymark dev --data-dir NEW`
 
-    With --new-coordinator, the directory is for the first store of a new cluster on etcd, as after `tallymark cluster
-    restore`.
+    With --new-coordinator, the directory is for the first store of a new cluster on etcd, as after
+    `tallymark cluster restore`.
 
-    If the command is interrupted, run it again with the same arguments: it either starts over or finishes the switch.
+    If the command is interrupted, run it again with the same arguments: it either starts over or finishes the
+    switch.
 
-    Exit status: 0 if the new directory is complete; 1, 2 or 3 if it isn't, with a message that says why; 130 if the
-    command was interrupted.
+    Exit status: 0 if the new directory is complete; 1, 2 or 3 if it isn't, with a message that says why; 130
+    if the command was interrupted.
     """
     from tallymark_node.cli.verify import Progress
     from tallymark_node.config import load, open_coordinator_of
@@ -174,7 +175,8 @@ def _report(outcome: Outcome, data_dir: Path, start: str, *, as_json: bool) -> N
     else:
         took = "" if closed_s is None else f"; the switch took {closed_s:.1f} s"
         output.line(
-            f"moved from {note.old_partition_count} to {note.partition_count} partitions in {data_dir}{took}: start {start}"
+            f"moved from {note.old_partition_count} to {note.partition_count} partitions in "
+            f"{data_dir}{took}: start {start}"
         )
     if not outcome.has_ended:
         tell("note: the old server doesn't respond. If it starts again, it will refuse all calls: stop it")

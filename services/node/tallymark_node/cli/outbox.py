@@ -1,4 +1,7 @@
-"""`tallymark outbox`: look into an application's outbox, and send the events that it keeps. It serves all three clients."""
+"""`tallymark outbox`: look into an application's outbox, and send the events that it keeps.
+
+It serves all three clients.
+"""
 
 from __future__ import annotations
 
@@ -65,8 +68,8 @@ def _contents(folder: Path) -> list[tuple[str, str, int | None, int]]:
 async def resend(options: Options, folder: Path) -> None:
     """Send the refused events that an outbox keeps, after you have created their metric or widened a key.
 
-    The application may be running. Each event counts once. Events that are refused again stay in the folder, and the
-    status is 1.
+    The application may be running. Each event counts once. Events that are refused again stay in the folder,
+    and the status is 1.
     """
     from tallymark.tracking import resending
     from tallymark_documents.kept_lines import entry_in
@@ -115,7 +118,8 @@ def _events(count: int) -> str:
 async def reassign(options: Options, folder: Path, label: str) -> None:
     """Give an outbox's files to this cluster, for example after their own cluster was lost without a backup.
 
-    The application's clients then send the waiting events, and `tallymark outbox resend` sends the refused ones.
+    The application's clients then send the waiting events, and `tallymark outbox resend` sends the refused
+    ones.
     """
     from tallymark.tracking import resending
     from tallymark_node import output

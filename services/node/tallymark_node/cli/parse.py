@@ -1,7 +1,7 @@
 """Parses command-line arguments: times, durations, dimensions, thresholds and filters.
 
-The functions are pure and convert text to values. Invalid text raises `InvalidRequestError`, whose message quotes the
-text and gives a valid example.
+The functions are pure and convert text to values. Invalid text raises `InvalidRequestError`, whose message
+quotes the text and gives a valid example.
 """
 
 from __future__ import annotations
@@ -45,14 +45,17 @@ class Zoneless(int):
 
 
 def instant_ns(text: str, advice: str = INSTANT_HELP) -> int:
-    """Return a date or time of ISO 8601 as nanoseconds since the Unix epoch. Without a zone it is UTC, and `Zoneless`.
+    """Return a date or time of ISO 8601 as nanoseconds since the Unix epoch.
+
+    Without a zone it is UTC, and `Zoneless`.
 
     Args:
         text: the argument.
         advice: the valid forms, for errors: `INSTANT_HELP` or `LOCAL_HELP`.
 
     Raises:
-        InvalidRequestError: the text is no date, the day doesn't exist, or it lies outside 1970-01-01 to 2262-04-11.
+        InvalidRequestError: the text is no date, the day doesn't exist, or it lies outside 1970-01-01 to
+            2262-04-11.
     """
     from tallymark_protocol.errors import InvalidRequestError
     from tallymark_protocol.periods.boundaries import to_ns

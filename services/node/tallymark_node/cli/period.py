@@ -1,7 +1,8 @@
 """Turns --period, --from and --to into the period of a query: a named period, or a time range.
 
-Dates without a zone are in the metric's time zone. If that zone isn't UTC, the server converts the dates with the same
-zone transitions that it uses for the metric's totals, because this machine's time zone data may differ.
+Dates without a zone are in the metric's time zone. If that zone isn't UTC, the server converts the dates with
+the same zone transitions that it uses for the metric's totals, because this machine's time zone data may
+differ.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ def choose_period(
         period: one of `PERIODS`, a month such as 2026-11, or None.
         start_ns: inclusive; None if only an end is given: from the beginning.
         end_ns: exclusive; None if only a start is given: without an end.
-        with_units: whether the period will be cut into hours, days or months. Then "without an end" means a year from
-            now, later than any event can be, because every bucket makes a row.
+        with_units: whether the period will be cut into hours, days or months. Then "without an end" means a
+            year from now, later than any event can be, because every bucket makes a row.
         zone: the name of the metric's time zone; None if it isn't known yet.
 
     Raises:

@@ -32,7 +32,8 @@ _DEFINITION = (
         multiple=True,
         metavar=allowances.METAVAR,
         help="What the plan includes of a feature: api=50000/month, api=unlimited, a one-time amount such as credits=500, "
-        "or sso for on/off access. The terms are soft, overage=AMOUNT (soft, with a maximum), per-seat, rollover, "
+        "or sso for on/off access. The terms are soft, overage=AMOUNT (soft, with a maximum), per-seat, "
+        "rollover, "
         "rollover=MAX and rollover-months=N. Repeatable.",
     ),
     click.option(
@@ -88,7 +89,10 @@ def _defined(
     removed_caps: tuple[str, ...] = (),
     **rest: Any,
 ) -> Plan:
-    """Return the plan that a command's arguments define. It keeps the caps of `before` that they don't name."""
+    """Return the plan that a command's arguments define.
+
+    It keeps the caps of `before` that they don't name.
+    """
     from msgspec.structs import replace
 
     from tallymark import Plan
@@ -104,7 +108,8 @@ def _defined(
         elif new:
             advice = "" if code in given else f", or --remove-cap {code}/{new[0].code}"
             raise click.UsageError(
-                f"the cap {new[0].code!r} needs the feature {code!r} in the plan: give --feature {code}=AMOUNT{advice}"
+                f"the cap {new[0].code!r} needs the feature {code!r} in the plan: give --feature "
+                f"{code}=AMOUNT{advice}"
             )
     return Plan(features=included, stripe_prices=[*stripe_prices], **rest)
 
@@ -165,8 +170,9 @@ async def create(options: Options, term: str | None, **definition: Any) -> None:
 async def update(options: Options, term: str | None, **definition: Any) -> None:
     """Replace the whole definition of the plan CODE with a new version.
 
-    Subscribers keep their version until you migrate them. Accounts on the default plan get the new version immediately.
-    The plan keeps its term without --term, and its caps, unless --cap replaces one with the same code or --remove-cap names it.
+    Subscribers keep their version until you migrate them. Accounts on the default plan get the new version
+    immediately. The plan keeps its term without --term, and its caps, unless --cap replaces one with the same
+    code or --remove-cap names it.
     """
     async with connected(options) as client:
         measures = await feature_measures(client)
@@ -341,7 +347,8 @@ async def migrate(
 ) -> None:
     """Move the subscribers of the plan CODE to another version, after a preview.
 
-    They keep their usage, rollover, quantity and overrides. The preview replays their last three months under that version.
+    They keep their usage, rollover, quantity and overrides. The preview replays their last three months under
+    that version.
     """
     import msgspec
 
@@ -387,7 +394,8 @@ def _show_preview(found: Migration, measures: Measures) -> None:
     for version in sorted({*found.at_once, *found.scheduled}):
         at_once, later = found.at_once.get(version, 0), found.scheduled.get(version, 0)
         output.line(
-            f"version {version} -> {found.version}: {many(at_once, 'account')} immediately, {later:,} scheduled"
+            f"version {version} -> {found.version}: {many(at_once, 'account')} immediately, {later:,} "
+            "scheduled"
         )
         for one in found.changes:
             if one.from_version == version:

@@ -13,7 +13,10 @@ _LISTED_MAX: Final = 3  # values with a rate; of more, only the lowest and the h
 
 
 def draws_text(feature: Feature) -> str:
-    """Return the metrics that draw on a feature. With a unit they lack their rates, for which there is `prices_text`."""
+    """Return the metrics that draw on a feature.
+
+    With a unit they lack their rates, for which there is `prices_text`.
+    """
     return "; ".join(draw.metric if feature.unit else _factors_text(draw) for draw in feature.draws)
 
 
@@ -61,7 +64,10 @@ def _extremes(draw: Draw) -> tuple[int, int]:
 
 
 def _quantity(draw: Draw, unit: Unit) -> tuple[int, str]:
-    """Return for how many of a metric's units a draw's prices are shown, and the words for that. `screens/features.js` has the same rule."""
+    """Return for how many of a metric's units a draw's prices are shown, and the words for that.
+
+    `screens/features.js` has the same rule.
+    """
     _, highest = _extremes(draw)
     if not highest or highest * 100 >= 10**unit.decimals:
         return 1, "each"

@@ -67,7 +67,8 @@ class Recount:
     def _place(self, event: Any) -> tuple[int, ...]:
         """Return the sort key of an event, from the earliest to the latest."""
         time, offset = event.timestamp_ns, event.offset
-        # A partition that is missing among others came with a later move, and has had one order from its start.
+        # A partition that is missing among others came with a later move, and has had one order from its
+        # start.
         ordered_from, since = self._ordered.get(event.partition, (0 if self._ordered else offset + 1, time))
         if offset >= ordered_from:
             return min(time, event.stored_at_ns), 1, offset
@@ -163,7 +164,8 @@ async def _with_cut_loads(
 ) -> tuple[Usage, dict[str, Total]]:
     """Return an amount's total anew, and by name the totals of the loads that a seal has cut.
 
-    Such a load's amount counts at other times than its changes do, and lists of events lack some of the changes.
+    Such a load's amount counts at other times than its changes do, and lists of events lack some of the
+    changes.
     """
     from tallymark.answers.results import totals_of, usage_of
     from tallymark.history.explanations import by_part, total_of
@@ -215,9 +217,9 @@ async def recount(
 ) -> int | None:
     """Recount ACCOUNT's total of METRIC from raw events, and compare the result with the running total.
 
-    Both totals are taken at the same log offset. The output also shows how many events in the range were duplicates or
-    rejected. Those counts go back only as far as the log does, because the archive holds only accepted events. They
-    exclude events that the SDK or a gateway rejected, which never reached the log.
+    Both totals are taken at the same log offset. The output also shows how many events in the range were
+    duplicates or rejected. Those counts go back only as far as the log does, because the archive holds only
+    accepted events. They exclude events that the SDK or a gateway rejected, which never reached the log.
 
     Exit status: 0 if the totals match; 1 if they differ.
     """
@@ -300,7 +302,8 @@ async def recount(
         output.line("they differ" if differs else "they are the same")
         for name in sorted(cut):
             output.line(
-                f"the load {output.printable(name)} counts only in some periods: its stored total was used without a recount"
+                f"the load {output.printable(name)} counts only in some periods: its stored total was used "
+                "without a recount"
             )
         output.line(_told(refused))
     return STATUS_REFUSED if differs else None

@@ -42,7 +42,10 @@ if TYPE_CHECKING:
 async def level(
     options: Options, account: int | str, code: str, value: str, time_ns: int | None, pairs: tuple[str, ...]
 ) -> None:
-    """Set ACCOUNT's level of METRIC, a time_sum or time_average metric. VALUE applies until the next level is set."""
+    """Set ACCOUNT's level of METRIC, a time_sum or time_average metric.
+
+    VALUE applies until the next level is set.
+    """
     await _set_level(options, account, code, value, time_ns, _properties(pairs))
 
 

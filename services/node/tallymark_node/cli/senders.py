@@ -82,7 +82,10 @@ async def create(
     in_units: bool,
     name: str,
 ) -> int | None:
-    """Create a sender that reports the usage of METRIC per hour, each unit exactly once. METRIC must be a count or a sum."""
+    """Create a sender that reports the usage of METRIC per hour, each unit exactly once.
+
+    METRIC must be a count or a sum.
+    """
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -181,7 +184,10 @@ async def show(options: Options, sender_id: str) -> int | None:
         (sender.expired, "too old to be reported: invoice it by hand"),
         (
             sender.uninvoiced,
-            f"reported, but on no invoice: invoice it by hand; the metric {sender.uninvoiced_code} has each account's amount",
+            (
+                f"reported, but on no invoice: invoice it by hand; the metric {sender.uninvoiced_code} has each "
+                "account's amount"
+            ),
         ),
         (sender.withheld, "withheld: overage under a hard limit or in a trial isn't reported"),
     ):
@@ -195,7 +201,8 @@ async def show(options: Options, sender_id: str) -> int | None:
     if sender.unclear:
         output.line()
         output.line(
-            f"{sender.unclear_count:,} reports got no response for a day. Check whether the destination received "
+            f"{sender.unclear_count:,} reports got no response for a day. Check whether the destination "
+            "received "
             "them, then run"
         )
         output.line(f"`tallymark senders settle {sender.id} IDENTIFIER --taken`, or --missing:")
@@ -246,8 +253,8 @@ async def resume(options: Options, sender_id: str, start: int | None) -> int | N
 async def settle(options: Options, sender_id: str, identifier: str, taken: bool | None) -> int | None:
     """Record whether the report IDENTIFIER of SENDER reached its destination. A missing report is sent again.
 
-    Check the destination first: if you mark a report as missing although it arrived, its usage counts twice. A report
-    can be missing at Stripe even though Stripe accepted it.
+    Check the destination first: if you mark a report as missing although it arrived, its usage counts twice.
+    A report can be missing at Stripe even though Stripe accepted it.
     """
     if taken is None:
         raise click.UsageError("give --taken or --missing")
@@ -261,7 +268,10 @@ async def settle(options: Options, sender_id: str, identifier: str, taken: bool 
 @click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def delete(options: Options, sender_id: str, yes: bool) -> int | None:
-    """Delete SENDER. Its report log is kept, so if you create the same sender again, it continues where it stopped."""
+    """Delete SENDER.
+
+    Its report log is kept, so if you create the same sender again, it continues where it stopped.
+    """
     from tallymark_node import output
 
     async with connected(options) as client:

@@ -1,8 +1,8 @@
 """`tallymark dev`, `run`, `demo` and `bench`: the commands that start servers.
 
-Settings come from defaults, a file, the environment and the command line; later sources win (`tallymark_node.config`).
-A server reports its startup progress on standard error. Once it accepts requests, it prints one line on standard
-output: `ready`, followed by its addresses as `name=host:port`.
+Settings come from defaults, a file, the environment and the command line; later sources win
+(`tallymark_node.config`). A server reports its startup progress on standard error. Once it accepts requests,
+it prints one line on standard output: `ready`, followed by its addresses as `name=host:port`.
 """
 
 from __future__ import annotations
@@ -108,13 +108,14 @@ def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
 def run(role: str, config: Path | None) -> None:
     """Run one role of a cluster in its own process.
 
-    You can also give any setting as an environment variable: TALLYMARK_ followed by its name in capitals, such as
-    TALLYMARK_PORT. Prints a line that starts with `ready` once it accepts requests.
+    You can also give any setting as an environment variable: TALLYMARK_ followed by its name in capitals,
+    such as TALLYMARK_PORT. Prints a line that starts with `ready` once it accepts requests.
     """
     settings = _settings(config, {})
     if settings.processes not in {"", "1"}:
         raise click.UsageError(
-            "the setting processes applies only to `tallymark dev`: to use several cores, start the role once per core"
+            "the setting processes applies only to `tallymark dev`: to use several cores, start the role "
+            "once per core"
         )
     run_server(settings, lambda stop: _role(role, settings, stop), role=role)
 
@@ -159,8 +160,9 @@ def demo(
 ) -> None:
     """Run a demo with four months of usage of a fictional service, including plans, limits and alerts.
 
-    With --git, the demo meters a repository's history instead: every changed file of every commit is an event, and
-    authors are accounts. In a terminal, the server keeps running until Ctrl-C, so that you can try your own queries.
+    With --git, the demo meters a repository's history instead: every changed file of every commit is an
+    event, and authors are accounts. In a terminal, the server keeps running until Ctrl-C, so that you can try
+    your own queries.
     """
     options = current_options(server, as_json, timeout)
     if server is not None:
@@ -196,7 +198,8 @@ def bench(arguments: tuple[str, ...]) -> None:
         if error.name != "tallymark_bench":
             raise
         raise click.ClickException(
-            "the benchmarks aren't installed with Tallymark: they are in the folder `benchmarks` of its repository, where "
+            "the benchmarks aren't installed with Tallymark: they are in the folder `benchmarks` of its "
+            "repository, where "
             "`make bench` runs them"
         ) from None
     sys.exit(measuring.main(list(arguments), prog_name="tallymark bench"))
@@ -289,7 +292,8 @@ async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
 def _end_once_moved(moving: MoveCatalog, report: Callable[[str], object], after_s: float = 0.0) -> None:
     """End the process with status 0 once its cluster has moved.
 
-    The end is as sudden as a kill: nothing is left to save, and an orderly stop would wait for calls that nobody answers any more.
+    The end is as sudden as a kill: nothing is left to save, and an orderly stop would wait for calls that
+    nobody answers any more.
     """
     import asyncio
 

@@ -1,7 +1,7 @@
 """`tallymark servers-for-tests`, which `tallymark.testing` starts: it runs one empty server with a test clock after the other.
 
-Each line of standard input is a request in JSON, and gets a line of JSON on standard output. The SDK at the other end may be
-of another release, so requests and answers only gain fields.
+Each line of standard input is a request in JSON, and gets a line of JSON on standard output. The SDK at the
+other end may be of another release, so requests and answers only gain fields.
 
     {"type": "prepare"}                                     {}
     {"type": "start", "definitions", "start", "settings"}   {"address", "url"}, or {"error"}

@@ -20,15 +20,17 @@ if TYPE_CHECKING:
 
 
 async def confirm_repeats(client: AsyncClient, metric: str, name: str, version: str) -> None:
-    """Ask before a load's version is applied some of whose events the metric has already. Without a terminal, refuse.
+    """Ask before a load's version is applied some of whose events the metric has already.
 
-    Equal events of two loads may be usage from two sources: without a terminal, a warning is all.
+    Without a terminal, refuse. Equal events of two loads may be usage from two sources: without a terminal, a
+    warning is all.
     """
     found = await client.loads.repeats(metric, name, version)
     if found.in_loads:
         text = (
             f"{found.in_loads:,} event{'s' * (found.in_loads != 1)} of the load {name} equal events of other "
-            f"loads of {metric}, and would count in addition to them. To correct a load, replace it under the "
+            f"loads of {metric}, and would count in addition to them. To correct a load, replace it under "
+            "the "
             "same name (--replace)"
         )
         if sys.stdin.isatty():
@@ -76,12 +78,17 @@ class StagedLoads(LoadCodes):
     """Begins a load with the first event of each metric, and applies them at the end."""
 
     async def finish(self, *, applies: bool, rejected: int, as_json: bool, metrics: Iterable[str]) -> None:
-        """Apply the loads if every row is stored, and say what is left to do. `metrics` are those that the file is known to count for."""
+        """Apply the loads if every row is stored, and say what is left to do.
+
+        `metrics` are those that the file is known to count for.
+        """
         await self.complete(metrics, rejected=rejected)
         if self.unsure:
             tell(
-                f"{' and '.join(self.unsure)} also {'have loads' if len(self.unsure) > 1 else 'has a load'} named "
-                f"{self._name}, and this file has no rows for {'them' if len(self.unsure) > 1 else 'it'}. If the "
+                f"{' and '.join(self.unsure)} also {'have loads' if len(self.unsure) > 1 else 'has a load'} "
+                "named "
+                f"{self._name}, and this file has no rows for {'them' if len(self.unsure) > 1 else 'it'}. If "
+                "the "
                 f"previous file had such rows, revert them: tallymark loads revert METRIC {self._name}"
             )
         versions = dict(self.codes)
@@ -104,7 +111,8 @@ class StagedLoads(LoadCodes):
                 )
             elif rejected:
                 text = (
-                    f"the load {self._name} of {metric} lacks {rejected:,} rejected row{'s' * (rejected != 1)}, so it isn't "
+                    f"the load {self._name} of {metric} lacks {rejected:,} rejected "
+                    f"row{'s' * (rejected != 1)}, so it isn't "
                     "applied: correct the file of rejected rows, and load that file"
                 )
             else:
@@ -135,6 +143,7 @@ class StagedLoads(LoadCodes):
                         found[schema.code] = version.code
                 if load.state is LoadState.STAGED and not self._mark:  # perhaps of another file
                     tell(
-                        f"the load {load.name} of {schema.code} is staged, too: tallymark loads apply {schema.code} {load.name}"
+                        f"the load {load.name} of {schema.code} is staged, too: tallymark loads apply "
+                        f"{schema.code} {load.name}"
                     )
         return found

@@ -1,6 +1,7 @@
 """`tallymark bills statement`, `adjustments` and `settle`, and `tallymark check statement`.
 
-The commands are defined in the hidden group `tallymark statement`, and `tree` places them in their visible groups.
+The commands are defined in the hidden group `tallymark statement`, and `tree` places them in their visible
+groups.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ def statement() -> None:
 @click.option("--all", "settled", is_flag=True, help="Include settled adjustments.")
 @client_command
 async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
-    """List the open adjustments of closed bills. Each appears on the next open bill, unless a credit note settles it."""
+    """List the open adjustments of closed bills.
+
+    Each appears on the next open bill, unless a credit note settles it.
+    """
     from tallymark_documents.exports import countable
     from tallymark_node import output
 
@@ -84,7 +88,10 @@ async def difference(options: Options, account: int | str | None, code: str | No
 async def _of_plans(
     client: AsyncClient, account: int | str | None, *, settled: bool = False, is_named: bool = False
 ) -> Sequence[Adjustment]:
-    """Return the adjustments of plans and seats. Unless the user has named them, a key or a server without plans has none."""
+    """Return the adjustments of plans and seats.
+
+    Unless the user has named them, a key or a server without plans has none.
+    """
     from tallymark import NotAllowedError, NotFoundError
 
     try:
@@ -118,8 +125,9 @@ async def settle(
 ) -> None:
     """Mark adjustments of METRIC as settled by a credit note or an invoice.
 
-    An adjustment can be settled only once: settling it with a different document is refused. Later exports omit settled
-    adjustments. The METRIC of a feature is tallymark.overage.FEATURE, and that of plans and seats is tallymark.plans.
+    An adjustment can be settled only once: settling it with a different document is refused. Later exports
+    omit settled adjustments. The METRIC of a feature is tallymark.overage.FEATURE, and that of plans and
+    seats is tallymark.plans.
     """
     from tallymark_node import output
 
@@ -141,7 +149,8 @@ async def settle(
         for other, left in (others | {PLANS_CODE: await _of_plans(client, account)}).items():
             if other != code and any(one.change.account_id in accounts for one in left):
                 tell(
-                    f"adjustments of {other} stay open and will appear on the next bill: settle them too if the document covers them"
+                    f"adjustments of {other} stay open and will appear on the next bill: settle them too if "
+                    "the document covers them"
                 )
     if options.as_json:
         output.document([shown.adjustment_json(one) for one in found])

@@ -1,4 +1,7 @@
-"""`tallymark check stripe`: show what differs from Stripe. `tallymark subscriptions stripe-stand-in`: try it without a Stripe account."""
+"""`tallymark check stripe`: show what differs from Stripe.
+
+`tallymark subscriptions stripe-stand-in`: try it without a Stripe account.
+"""
 
 from __future__ import annotations
 

@@ -127,8 +127,9 @@ async def subscribe(
 ) -> None:
     """Put ACCOUNT on PLAN, in place of any other plan of the same group. Short: `tallymark subscribe`.
 
-    An upgrade takes effect immediately and keeps the month's usage. A downgrade waits for the end of the paid term.
-    The command ends a trial or a pause. To change only seats or overrides, use `tallymark subscriptions change`.
+    An upgrade takes effect immediately and keeps the month's usage. A downgrade waits for the end of the paid
+    term. The command ends a trial or a pause. To change only seats or overrides, use
+    `tallymark subscriptions change`.
     """
     _check_overrides(overrides, no_overrides=no_overrides)
     async with connected(options) as client:
@@ -193,7 +194,10 @@ async def cancel(options: Options, account: int | str, plan: str | None, when: A
 @_when("When the pause begins. [default: now]")
 @client_command
 async def pause(options: Options, account: int | str, plan: str | None, when: Any) -> None:
-    """Pause the subscription of ACCOUNT to PLAN, or all its subscriptions. The default plan holds meanwhile."""
+    """Pause the subscription of ACCOUNT to PLAN, or all its subscriptions.
+
+    The default plan holds meanwhile.
+    """
     async with connected(options) as client:
         _report(options, await client.pause(account, plan, when=when), await feature_measures(client))
 

@@ -1,4 +1,7 @@
-"""`tallymark cluster certificates`: creates TLS certificates for a cluster. `tallymark tls init` is its hidden alias."""
+"""`tallymark cluster certificates`: creates TLS certificates for a cluster.
+
+`tallymark tls init` is its hidden alias.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +30,9 @@ def tls() -> None:
 def init(folder: Path, nodes: tuple[str, ...]) -> None:
     """Create TLS certificates for a cluster's nodes.
 
-    Creates a private certificate authority in DIR, and one certificate per node. Running the command again adds
-    certificates from the same authority. Anyone who has `ca-key.pem` can join the cluster, so keep that file off the
-    nodes.
+    Creates a private certificate authority in DIR, and one certificate per node. Running the command again
+    adds certificates from the same authority. Anyone who has `ca-key.pem` can join the cluster, so keep that
+    file off the nodes.
     """
     from tallymark_node import output
     from tallymark_node.certificates import make

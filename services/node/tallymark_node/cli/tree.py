@@ -1,6 +1,7 @@
 """The command tree: which group each command belongs to, and the sections of `tallymark --help`.
 
-Some commands also have an alias at the top level: a short spelling, or a hidden one that scripts written for earlier releases use.
+Some commands also have an alias at the top level: a short spelling, or a hidden one that scripts written for
+earlier releases use.
 """
 
 from __future__ import annotations

@@ -114,8 +114,8 @@ async def usage(
 ) -> int | None:
     """Show ACCOUNT's usage of METRIC.
 
-    The total covers exactly the events whose event time is in the period. For a time_sum or time_average metric, it
-    covers the level during the period.
+    The total covers exactly the events whose event time is in the period. For a time_sum or time_average
+    metric, it covers the level during the period.
     """
     from tallymark import InvalidRequestError
 
@@ -337,8 +337,8 @@ class _Shown:
         Args:
             rows: the groups.
             keys: the dimensions.
-            whole: the answer to the same question without groups. It has the instants of a named period, and the
-                total for aggregations whose total doesn't follow from the groups.
+            whole: the answer to the same question without groups. It has the instants of a named period, and
+                the total for aggregations whose total doesn't follow from the groups.
         """
         output, bounds = self._output, whole.period
         if self._as_json:
@@ -477,7 +477,10 @@ def _age_json(answer: Any) -> dict[str, Any]:
 
 
 def group_text(value: Any) -> str:
-    """Return a group's value for people. Missing and undeclared values are in brackets, unlike any real value."""
+    """Return a group's value for people.
+
+    Missing and undeclared values are in brackets, unlike any real value.
+    """
     from tallymark import OTHER
 
     if value is None:

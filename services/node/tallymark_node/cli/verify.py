@@ -48,15 +48,15 @@ def verify(
 ) -> None:
     """Verify all data in a stopped server's directory, and recount its totals.
 
-    The command verifies the checksums of the log, the checkpoints and the archive, compares the archive with the log,
-    and compares all totals with a recount from raw events. It changes nothing. Each finding names the file, position
-    and partition, and advice follows the findings.
+    The command verifies the checksums of the log, the checkpoints and the archive, compares the archive with
+    the log, and compares all totals with a recount from raw events. It changes nothing. Each finding names
+    the file, position and partition, and advice follows the findings.
 
-    After a power failure, the command may report the end of the log. Those bytes are an unfinished write, which the
-    next start removes.
+    After a power failure, the command may report the end of the log. Those bytes are an unfinished write,
+    which the next start removes.
 
-    The command needs enough memory for two copies of one partition's state. If the recount doesn't fit in memory, it
-    spills to TMPDIR.
+    The command needs enough memory for two copies of one partition's state. If the recount doesn't fit in
+    memory, it spills to TMPDIR.
 
     Exit status: 0 if there are no findings; 1 if there are findings; 2 if a store's folder is missing.
     """

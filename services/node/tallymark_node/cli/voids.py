@@ -146,9 +146,9 @@ def _request_options(function: Any) -> Any:
 async def void(options: Options, with_load: str, **given: Any) -> int | None:
     """Remove events of METRIC from all totals.
 
-    Select one event with --id or --place, or many events with a time range and filters. For a range, the command shows
-    what would change, asks for confirmation, and creates one named correction, which `tallymark corrections revert` can
-    undo.
+    Select one event with --id or --place, or many events with a time range and filters. For a range, the
+    command shows what would change, asks for confirmation, and creates one named correction, which
+    `tallymark corrections revert` can undo.
 
     Exit status: 1 if no event matches.
     """
@@ -194,8 +194,8 @@ async def amend(
 ) -> int | None:
     """Replace events of METRIC with corrected events.
 
-    The command selects and voids events like `tallymark corrections void`, and stores the corrected events in their
-    place. Fields that you don't specify keep their values.
+    The command selects and voids events like `tallymark corrections void`, and stores the corrected events in
+    their place. Fields that you don't specify keep their values.
     """
     from tallymark_protocol.values.scale import scale
 
@@ -332,5 +332,6 @@ def _tell(options: Options, found: Voided, units: Units, what: str, *, right: st
             output.line(f"{other} still counts the event: void it in that metric to see why")
     else:
         output.line(
-            f"the event of {when} with the value {value} was already voided: {found.reason or 'no reason given'}"
+            f"the event of {when} with the value {value} was already voided: "
+            f"{found.reason or 'no reason given'}"
         )

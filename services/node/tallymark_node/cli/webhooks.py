@@ -52,8 +52,8 @@ async def create(
 ) -> int | None:
     """Create a webhook that posts alerts to URL.
 
-    Each alert is delivered at least once. The command prints the signing secret with which the receiver verifies
-    alerts. The secret can't be shown again later.
+    Each alert is delivered at least once. The command prints the signing secret with which the receiver
+    verifies alerts. The secret can't be shown again later.
     """
     from tallymark_node import output
 
@@ -141,7 +141,10 @@ async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
 )
 @client_command
 async def dead_letters(options: Options, webhook_id: str, limit: int | None, scaled: bool) -> int | None:
-    """List the dead letters of WEBHOOK, oldest first. A dead letter is an alert that could not be delivered."""
+    """List the dead letters of WEBHOOK, oldest first.
+
+    A dead letter is an alert that could not be delivered.
+    """
     from tallymark_node import output
 
     async with connected(options) as client:

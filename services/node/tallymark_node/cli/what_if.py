@@ -24,7 +24,10 @@ class Preview(NamedTuple):
 
 
 async def preview_of(client: AsyncClient, plan: Plan, measures: Measures, **scope: Any) -> Preview:
-    """Replay accounts, with the options of `plans.what_if`. A key that may not read usage, or an older server, gets a line that says so."""
+    """Replay accounts, with the options of `plans.what_if`.
+
+    A key that may not read usage, or an older server, gets a line that says so.
+    """
     import msgspec
 
     from tallymark import InvalidRequestError, NotAllowedError
@@ -82,7 +85,8 @@ def _account_text(account: WhatIfAccount, measure: Measure) -> str:
     ]
     if what_if.from_grants > account.actual.from_grants:
         parts.append(
-            f"{amount_text(what_if.from_grants - account.actual.from_grants, measure)} more of its grants used"
+            f"{amount_text(what_if.from_grants - account.actual.from_grants, measure)} more of its grants "
+            "used"
         )
     if what_if.left == 0:
         parts.append("nothing left now")

@@ -1,8 +1,8 @@
 """Copies one partition of the old cluster into a `PartitionSplit`, and follows the partition's log.
 
-The follower always holds a pin (`Loan`) on the partition, and takes the next pin before it releases the previous pin.
-The store therefore keeps the log from the follower's offset on. If a store crash ends the pin and the store then drops
-that part of the log, the follower copies the partition again.
+The follower always holds a pin (`Loan`) on the partition, and takes the next pin before it releases the
+previous pin. The store therefore keeps the log from the follower's offset on. If a store crash ends the pin
+and the store then drops that part of the log, the follower copies the partition again.
 """
 
 from __future__ import annotations
@@ -102,14 +102,20 @@ class Follower:
     # ------------------------------------------------------------ the steps of a move
 
     async def catch_up(self, *, flushes: bool = False) -> None:
-        """Reach the log's present end; with `flushes`, the successors get its events. Raises TallymarkError, DiskError."""
+        """Reach the log's present end; with `flushes`, the successors get its events.
+
+        Raises TallymarkError, DiskError.
+        """
         split = self._split or await self._copy()
         await self._follow(split, is_last=False)
         if flushes:
             await _in_thread(split.flush)
 
     async def finish(self, copies: dict[int, Member]) -> RecordEnd:
-        """Reach the end of the closed cluster's log, make the successors whole, and return that end. Raises as `catch_up`."""
+        """Reach the end of the closed cluster's log, make the successors whole, and return that end.
+
+        Raises as `catch_up`.
+        """
         split = self._split
         if split is None:
             raise UnavailableError(f"partition {self._number} has to be copied again")
@@ -214,5 +220,8 @@ class Follower:
 
 
 async def _in_thread(step: Callable[..., Any], *arguments: Any) -> Any:
-    """Run a step in a thread. A caller that is cancelled waits for its end: the next step may remove its files."""
+    """Run a step in a thread.
+
+    A caller that is cancelled waits for its end: the next step may remove its files.
+    """
     return await to_the_end(asyncio.to_thread(step, *arguments))

@@ -89,7 +89,10 @@ class OldCluster:
             await asyncio.sleep(_RETRY_S)
 
     async def borrow(self, number: int, *, log_from: int = -1, is_last: bool = False) -> Loan:
-        """Have a partition's leader pin it for reading; the options are those of `StoreBackup`. Raises TallymarkError."""
+        """Have a partition's leader pin it for reading; the options are those of `StoreBackup`.
+
+        Raises TallymarkError.
+        """
         item = await (await self.coordinator()).get(leader_key(number))
         if item is None:
             raise UnavailableError(f"partition {number} has no leader", code=ErrorCode.NOT_LEADER)

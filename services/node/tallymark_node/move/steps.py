@@ -1,13 +1,14 @@
 """Runs the steps of a move.
 
     copy      copy and split each partition, then follow its log, while the old cluster keeps running
-    switch    close the old cluster, split the remaining log, complete the new folder, and mark the old cluster as moved
+    switch    close the old cluster, split the remaining log, complete the new folder, and mark the old
+              cluster as moved
     publish   write the keys to etcd if the new cluster uses etcd, and rename the new folder to its final name
     end       tell the old cluster's processes to exit
 
-Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes service,
-and the next run starts over. The file MOVED is written to the new folder just before the mark, so that the next run can
-recognise a folder that only needs to be published.
+Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes
+service, and the next run starts over. The file MOVED is written to the new folder just before the mark, so
+that the next run can recognise a folder that only needs to be published.
 """
 
 from __future__ import annotations
@@ -155,7 +156,8 @@ class Mover:
         new_cluster.check_unused(self._plan.data_dir, "move")
         if (enclosing := enclosing_data_dir(self._plan.data_dir)) is not None:
             raise InvalidRequestError(
-                f"{self._plan.data_dir} is inside the data directory {enclosing}, and would be deleted with it: move "
+                f"{self._plan.data_dir} is inside the data directory {enclosing}, and would be deleted with "
+                "it: move "
                 "into a folder beside it"
             )
 
@@ -168,7 +170,8 @@ class Mover:
             is_successor = is_successor and await self._has_moved(note.successor)
         if not is_successor:
             raise InvalidRequestError(
-                f"{self._plan.data_dir} holds the data of another move, or of a move that was rolled back: move into a new folder"
+                f"{self._plan.data_dir} holds the data of another move, or of a move that was rolled back: "
+                "move into a new folder"
             )
 
     def _lock(self, stack: contextlib.AsyncExitStack) -> None:
@@ -208,7 +211,8 @@ class Mover:
         if self._plan.coordinator is not None:
             if await self._plan.coordinator.get(CLUSTER) is not None:
                 raise InvalidRequestError(
-                    "the new coordinator already has a cluster: give an unused prefix with --new-coordinator-prefix, or another etcd"
+                    "the new coordinator already has a cluster: give an unused prefix with "
+                    "--new-coordinator-prefix, or another etcd"
                 )
             await check_free(self._plan.coordinator, [])
             await check_no_test_clock(await self._old.coordinator())
@@ -235,14 +239,18 @@ class Mover:
         old, new = cluster.partition_count, self._plan.partition_count
         if new <= old or new % old:
             raise InvalidRequestError(
-                f"the cluster has {old} partitions, and can't move to {new}: the new number must be a larger multiple "
+                f"the cluster has {old} partitions, and can't move to {new}: the new number must be a larger "
+                "multiple "
                 f"of {old}, and at most {limits.PARTITIONS_MAX}"
             )
         await _check_nodes(coordinator)
         return cluster, (await coordinator.range(CLUSTER)).revision
 
     async def _copy(self) -> None:
-        """Copy all partitions, a few at a time. A partition that is copied is followed, so that the stores can drop their logs."""
+        """Copy all partitions, a few at a time.
+
+        A partition that is copied is followed, so that the stores can drop their logs.
+        """
         turns, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
         are_copied = asyncio.Event()
 
@@ -260,7 +268,10 @@ class Mover:
         await _all(map(follow, self._followers))
 
     async def _come_near(self) -> None:
-        """Catch up in passes, until the switch has little left to do. Raises ServerError where that never happens."""
+        """Catch up in passes, until the switch has little left to do.
+
+        Raises ServerError where that never happens.
+        """
         loop, before_s = asyncio.get_running_loop(), float("inf")
         while True:
             began = loop.time()
@@ -268,7 +279,8 @@ class Mover:
             round_s = loop.time() - began
             if round_s > _GAIN * before_s and round_s > ROUND_S_MAX:
                 raise ServerError(
-                    "events arrive about as fast as this command can split them: retry the move when traffic is lower"
+                    "events arrive about as fast as this command can split them: retry the move when traffic "
+                    "is lower"
                 )
             if round_s <= NEAR_S or round_s > _GAIN * before_s:
                 return
@@ -277,7 +289,10 @@ class Mover:
     # ------------------------------------------------------------ switch
 
     async def _switch(self, cluster: Cluster, new: NewCluster, began: int) -> Note:
-        """Make one attempt at the switch. `began` is the old coordinator's revision at the move's beginning."""
+        """Make one attempt at the switch.
+
+        `began` is the old coordinator's revision at the move's beginning.
+        """
         successor = new.cluster.cluster_id
         if await self._has_moved(successor):  # only the answer to the last attempt was lost
             note = _note_in(self._made)
@@ -388,7 +403,10 @@ async def _check_nodes(coordinator: Coordinator) -> None:
 
 
 async def _all(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Do steps side by side. Where one fails, the others are cancelled, and have ended before its error is raised."""
+    """Do steps side by side.
+
+    Where one fails, the others are cancelled, and have ended before its error is raised.
+    """
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
         return await asyncio.gather(*tasks)

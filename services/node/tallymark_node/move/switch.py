@@ -44,7 +44,9 @@ class Closing:
 
 @contextlib.asynccontextmanager
 async def closed(coordinator: Coordinator, switch: Switch, clock: Clock) -> AsyncIterator[Closing]:
-    """Close the old cluster for the time of a block. It serves again afterwards, unless the block has entered the stage MOVED.
+    """Close the old cluster for the time of a block.
+
+    It serves again afterwards, unless the block has entered the stage MOVED.
 
     Raises:
         UnavailableError, NotFoundError: the coordinator or the lease is away.
@@ -64,7 +66,9 @@ async def closed(coordinator: Coordinator, switch: Switch, clock: Clock) -> Asyn
 
 
 async def has_moved(coordinator: Coordinator, successor: str) -> bool:
-    """Return whether the old cluster has moved to a successor. If not, no earlier attempt can make that true any more.
+    """Return whether the old cluster has moved to a successor.
+
+    If not, no earlier attempt can make that true any more.
 
     Raises:
         InvalidRequestError: the cluster has moved to another successor.

@@ -1,7 +1,7 @@
 """An account at Stripe, in memory: what its owner and its customers can do.
 
-Time passes in `catch_up`, which every action calls first. Checkouts follow https://docs.stripe.com/checkout/fulfillment, and
-disputes https://docs.stripe.com/disputes/how-disputes-work.
+Time passes in `catch_up`, which every action calls first. Checkouts follow
+https://docs.stripe.com/checkout/fulfillment, and disputes https://docs.stripe.com/disputes/how-disputes-work.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ __all__ = ["Object", "StripeAccount", "_month_after", "listed"]
 
 
 class StripeAccount(Objects):
-    """The actions on an account. They name a price by its id, which starts with `price_`, or by its lookup key.
+    """The actions on an account.
+
+    They name a price by its id, which starts with `price_`, or by its lookup key.
 
     Attributes:
         meters: with the meter events that have arrived.
@@ -45,12 +47,18 @@ class StripeAccount(Objects):
     def price(
         self, name: str, *, interval: str = "month", count: int = 1, meter: str | None = None
     ) -> Object:
-        """Create a recurring price; with the event name of a `meter`, a metered one. Other prices are monthly and licensed."""
+        """Create a recurring price; with the event name of a `meter`, a metered one.
+
+        Other prices are monthly and licensed.
+        """
         meter_id = meter and self.meters.create(meter)["id"]
         return self._prices.create(name, interval=interval, count=count, meter=meter_id)
 
     def transfer_lookup_key(self, key: str) -> Object:
-        """Move a lookup key to a new price, and return that price. Subscribers keep the former price, which has no key."""
+        """Move a lookup key to a new price, and return that price.
+
+        Subscribers keep the former price, which has no key.
+        """
         self.catch_up()
         return self._prices.transfer_lookup_key(key)
 
@@ -90,8 +98,8 @@ class StripeAccount(Objects):
     ) -> None:
         """Change a subscription's prices or fields, such as `cancel_at_period_end`, `cancel_at` or `pause_collection`.
 
-        `restarts` resets the billing cycle anchor, and ends a trial. Without `prorates`, `proration_behavior` is `none`.
-        A test may also force a `status`.
+        `restarts` resets the billing cycle anchor, and ends a trial. Without `prorates`, `proration_behavior`
+        is `none`. A test may also force a `status`.
         """
         self.catch_up()
         if fields.get("status") == "canceled":
@@ -109,7 +117,10 @@ class StripeAccount(Objects):
     def schedule(
         self, subscription: Object, prices: Mapping[str, int], *, start_s: int | None = None
     ) -> Object:
-        """Schedule other prices, by default for the end of the longest running period. Return the schedule."""
+        """Schedule other prices, by default for the end of the longest running period.
+
+        Return the schedule.
+        """
         self.catch_up()
         return self.subscriptions.schedule(subscription, prices, start_s)
 
@@ -142,7 +153,10 @@ class StripeAccount(Objects):
         reference: str | None = None,
         is_delayed: bool = False,
     ) -> Object:
-        """Complete a checkout of prices that are paid once. A delayed payment, such as a bank debit, waits for `pay`."""
+        """Complete a checkout of prices that are paid once.
+
+        A delayed payment, such as a bank debit, waits for `pay`.
+        """
         self.catch_up()
         payment = charge(self, customer, UNIT_AMOUNT * sum(prices.values()))
         lines = [self._line(self._prices.one_time(name), quantity) for name, quantity in prices.items()]
@@ -172,7 +186,10 @@ class StripeAccount(Objects):
         self.emit("charge.refunded", paid)
 
     def dispute(self, bought: Object) -> Object:
-        """Dispute the payment of a checkout or of a subscription's latest invoice. The subscription goes on."""
+        """Dispute the payment of a checkout or of a subscription's latest invoice.
+
+        The subscription goes on.
+        """
         self.catch_up()
         paid = self._charge_of(bought)
         paid["disputed"] = True

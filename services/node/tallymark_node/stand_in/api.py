@@ -125,7 +125,8 @@ class Api:
             self._find("customer", asked["customer"], 400)
         found: Iterable[Object] = reversed(self._account.objects[kind].values())
         if kind == "event":
-            # Events are stored in the order of their times, so the search can stop at the first that is too old.
+            # Events are stored in the order of their times, so the search can stop at the first that is too
+            # old.
             bounds = [_integer(asked[name]) for name in ("created[gt]", "created[gte]") if name in asked]
             oldest_s = max([self._account.now_s() - EVENTS_KEPT_S, *bounds])
             if not {"starting_after", "ending_before"} & set(asked):

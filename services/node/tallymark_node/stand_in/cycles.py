@@ -1,7 +1,7 @@
 """The dates on which Stripe renews a price. Pure.
 
-From https://docs.stripe.com/billing/subscriptions/billing-cycle: periods count from the billing cycle anchor, in UTC. A month
-without the anchor's day uses its last day.
+From https://docs.stripe.com/billing/subscriptions/billing-cycle: periods count from the billing cycle anchor,
+in UTC. A month without the anchor's day uses its last day.
 """
 
 from __future__ import annotations

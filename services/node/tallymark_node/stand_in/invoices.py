@@ -1,8 +1,9 @@
 """The invoices of subscriptions: their lines, their finalisation, and the attempts to collect them.
 
-From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period: the invoice of a period's end is a draft
-for an hour, and bills the period's meter events that arrive until then. Any other invoice bills only the events that have arrived
-when it is created. A later event is accepted, and is on no invoice. A negative sum is billed as 0.
+From https://docs.stripe.com/billing/subscriptions/usage-based/configure-grace-period: the invoice of a
+period's end is a draft for an hour, and bills the period's meter events that arrive until then. Any other
+invoice bills only the events that have arrived when it is created. A later event is accepted, and is on no
+invoice. A negative sum is billed as 0.
 
 See also https://docs.stripe.com/billing/revenue-recovery/smart-retries and
 https://docs.stripe.com/billing/subscriptions/pause-payment. Prorations and taxes are left out.
@@ -66,7 +67,10 @@ class Invoices:
         self._held: set[str] = set()  # the ids of drafts that stay drafts after their grace period
 
     def line(self, item: Object, start_s: int, end_s: int) -> Object:
-        """Return the line for a period of a subscription's item. A metered line gets its quantity when it is counted."""
+        """Return the line for a period of a subscription's item.
+
+        A metered line gets its quantity when it is counted.
+        """
         quantity = item.get("quantity")
         return {
             "id": self._stored.new_id("il"),
@@ -87,7 +91,10 @@ class Invoices:
         self._stored.emit("invoiceitem.created", item)
 
     def create(self, subscription: Object, reason: str, lines: list[Object]) -> Object:
-        """Create a subscription's latest invoice as a draft. The caller passes it to `issue` after the subscription's event."""
+        """Create a subscription's latest invoice as a draft.
+
+        The caller passes it to `issue` after the subscription's event.
+        """
         made = self._stored.new(
             "invoice",
             "in",

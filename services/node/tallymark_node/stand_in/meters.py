@@ -1,8 +1,8 @@
 """The billing meters of an account at Stripe, and the meter events that they got.
 
 From https://docs.stripe.com/api/billing/meter-event/create and
-https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api. Stripe promises to refuse a known identifier for
-at least 24 hours. The stand-in refuses it for exactly that long.
+https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api. Stripe promises to refuse a
+known identifier for at least 24 hours. The stand-in refuses it for exactly that long.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ class Meters:
         )
 
     def record(self, form: Mapping[str, str]) -> Object:
-        """Accept a meter event from the fields of its request, and return the response. Raises RefusalError."""
+        """Accept a meter event from the fields of its request, and return the response.
+
+        Raises RefusalError.
+        """
         now_s, customer = self._stored.time_s, form.get(CUSTOMER_FIELD, "")
         identifier = form.get("identifier") or self._stored.new_id("mev")
         meter = self._find(form.get("event_name", ""))

@@ -83,7 +83,10 @@ class Objects:
         return self._timers[0][0] if self._timers else None
 
     def set_timer(self, time_s: int, action: Callable[[], None]) -> None:
-        """Run an action at a time. Timers can't be cancelled, so the action checks whether it is still needed."""
+        """Run an action at a time.
+
+        Timers can't be cancelled, so the action checks whether it is still needed.
+        """
         heapq.heappush(self._timers, (max(time_s, self.time_s), next(self._numbers), action))
 
     def catch_up(self) -> None:
@@ -106,7 +109,10 @@ class Objects:
     # ------------------------------------------------------------ objects
 
     def new_id(self, prefix: str) -> str:
-        """Return an unused id. As at Stripe, the order of ids says nothing about the order of their objects."""
+        """Return an unused id.
+
+        As at Stripe, the order of ids says nothing about the order of their objects.
+        """
         return f"{prefix}_{self._prefix}{next(self._numbers) * 0x9E3779B1 % 2**32:08x}"
 
     def new(self, kind: str, prefix: str, /, **fields: Any) -> Object:

@@ -47,7 +47,10 @@ class Prices:
         return self.recurring(name) | {"type": "one_time", "recurring": None}
 
     def transfer_lookup_key(self, key: str) -> Object:
-        """Move a lookup key to a new price of the same product, and return that price. Subscribers keep the former price."""
+        """Move a lookup key to a new price of the same product, and return that price.
+
+        Subscribers keep the former price.
+        """
         former = self.recurring(key)
         fields = {name: former[name] for name in ("lookup_key", "product", "type", "recurring")}
         with self._stored.updating("price.updated", former):

@@ -40,7 +40,8 @@ class StandIn:
         api: counts the reads, and knows what the key may not read.
         url: where it listens.
         ahead_s: by how much the account's time is ahead of the machine's, to follow the server's test clock.
-        on_response: awaited between reading the objects and sending them, for tests that delay or fail a response.
+        on_response: awaited between reading the objects and sending them, for tests that delay or fail a
+            response.
     """
 
     def __init__(self, account: StripeAccount, webhook_url: str = "", *, keeps_time: bool = False) -> None:
@@ -67,7 +68,10 @@ class StandIn:
         await self._runner.cleanup()
 
     async def deliver(self, event: Object) -> int:
-        """Post an event, signed as in https://docs.stripe.com/webhooks#verify-manually. Return the status; 0 for none."""
+        """Post an event, signed as in https://docs.stripe.com/webhooks#verify-manually.
+
+        Return the status; 0 for none.
+        """
         body, now_s = json.dumps(event).encode(), self.account.now_s() - self.ahead_s
         signature = hmac.new(WEBHOOK_SECRET.encode(), b"%d.%s" % (now_s, body), "sha256").hexdigest()
         headers = {"Stripe-Signature": f"t={now_s},v1={signature}", "Content-Type": "application/json"}
@@ -83,7 +87,10 @@ class StandIn:
         return [(event["type"], await self.deliver(event)) for event in events]
 
     async def catch_up(self) -> None:
-        """Ask the server for the time of its test clock, if it has one, and do what is due. The events then wait."""
+        """Ask the server for the time of its test clock, if it has one, and do what is due.
+
+        The events then wait.
+        """
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, ValueError):
             async with self._session.options(self.webhook_url) as response:
                 if time := response.headers.get(TEST_CLOCK_HEADER):
@@ -190,7 +197,8 @@ async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None
     try:
         await stand_in.start(port)
         say(
-            f"A stand-in for Stripe runs at {stand_in.url}, and sends events to {webhook_url}. Start the server with:\n"
+            f"A stand-in for Stripe runs at {stand_in.url}, and sends events to {webhook_url}. Start the "
+            "server with:\n"
             f"  export TALLYMARK_STRIPE_URL={stand_in.url} TALLYMARK_STRIPE_KEY={KEY} "
             f"TALLYMARK_STRIPE_WEBHOOK_SECRET={WEBHOOK_SECRET} TALLYMARK_WEBHOOK_ALLOW_PRIVATE=true\n"
             + _ACTIONS.format(url=stand_in.url)

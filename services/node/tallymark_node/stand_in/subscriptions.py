@@ -1,15 +1,17 @@
 """The life of subscriptions at Stripe: trials, renewals, changes, schedules, failed payments and ends.
 
-From https://docs.stripe.com/billing/subscriptions/overview, …/subscription-schedules, …/mixed-interval, …/cancel and
-…/billing-mode/compare:
+From https://docs.stripe.com/billing/subscriptions/overview, …/subscription-schedules, …/mixed-interval,
+…/cancel and …/billing-mode/compare:
 
-- A licensed price is billed at the start of its period, and a metered price at the end. Usage in a trial is free.
-- A subscription may begin with an anchor that is at most one interval after its start, or after its trial. The period up to the
-  anchor is then short (https://docs.stripe.com/billing/subscriptions/billing-cycle).
+- A licensed price is billed at the start of its period, and a metered price at the end. Usage in a trial is
+  free.
+- A subscription may begin with an anchor that is at most one interval after its start, or after its trial.
+  The period up to the anchor is then short (https://docs.stripe.com/billing/subscriptions/billing-cycle).
 - A change to another interval resets the billing cycle anchor.
-- If a metered price is removed or swapped inside a period, the classic billing mode drops the usage so far, or invoices it
-  if a schedule makes the change. The flexible mode creates an invoice item for the meter events that have arrived, unless
-  `proration_behavior` is `none`. A new metered price bills from the change on.
+- If a metered price is removed or swapped inside a period, the classic billing mode drops the usage so far,
+  or invoices it if a schedule makes the change. The flexible mode creates an invoice item for the meter
+  events that have arrived, unless `proration_behavior` is `none`. A new metered price bills from the change
+  on.
 - Only the flexible mode allows prices with different intervals.
 """
 
@@ -34,7 +36,8 @@ class Subscriptions:
 
     Attributes:
         invoices: of the subscriptions.
-        after_retries: a subscription's status after its last failed payment: "unpaid", "canceled" or "past_due".
+        after_retries: a subscription's status after its last failed payment: "unpaid", "canceled" or
+            "past_due".
     """
 
     def __init__(self, stored: Objects, prices: Prices, meters: Meters) -> None:
@@ -93,7 +96,10 @@ class Subscriptions:
         fields: Mapping[str, Any],
         prorates: bool = True,
     ) -> None:
-        """Change a subscription's prices or fields. `restarts` resets its billing cycle anchor, and ends its trial."""
+        """Change a subscription's prices or fields.
+
+        `restarts` resets its billing cycle anchor, and ends its trial.
+        """
         if prices:
             self._check_intervals(prices, subscription["billing_mode"]["type"])
             restarts |= subscription["status"] != "trialing" and self._changes_interval(subscription, prices)
@@ -118,7 +124,10 @@ class Subscriptions:
     def cancel(
         self, subscription: Object, *, invoice_reason: str | None, cause: str = "cancellation_requested"
     ) -> None:
-        """End a subscription now. Without an `invoice_reason` it gets no last invoice, and its last usage is free."""
+        """End a subscription now.
+
+        Without an `invoice_reason` it gets no last invoice, and its last usage is free.
+        """
         now_s, lines = self._stored.time_s, self._usage_lines(subscription, _items(subscription))
         invoice = self.invoices.create(subscription, invoice_reason, lines) if invoice_reason else None
         if subscription["cancel_at"] != now_s:
@@ -162,7 +171,10 @@ class Subscriptions:
             self._release(subscription)
 
     def set_items(self, subscription: Object, prices: Mapping[str, int], start_s: int, end_s: int) -> None:
-        """Replace a subscription's items, and give them a period. The item of a price that stays keeps its id."""
+        """Replace a subscription's items, and give them a period.
+
+        The item of a price that stays keeps its id.
+        """
         former, items = {one["price"]["id"]: one for one in _items(subscription)}, []
         for name, quantity in prices.items():
             price = self._prices.recurring(name)
@@ -197,7 +209,10 @@ class Subscriptions:
     def _swap(
         self, subscription: Object, prices: Mapping[str, int], *, prorates: bool = True
     ) -> list[Object]:
-        """Change the prices inside the running periods. Return the lines of usage that get no invoice item."""
+        """Change the prices inside the running periods.
+
+        Return the lines of usage that get no invoice item.
+        """
         former = _items(subscription)
         by_interval = {_interval(item["price"]): item for item in former}
         self.set_items(
@@ -329,7 +344,10 @@ class Subscriptions:
     # ------------------------------------------------------------ payments
 
     def _follow_payment(self, invoice: Object) -> None:
-        """Set a subscription's status after an attempt to collect an invoice. Only its latest invoice counts."""
+        """Set a subscription's status after an attempt to collect an invoice.
+
+        Only its latest invoice counts.
+        """
         subscription = self.invoices.subscription_of(invoice)
         status = subscription["status"]
         if subscription["latest_invoice"] != invoice["id"]:

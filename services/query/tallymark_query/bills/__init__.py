@@ -3,7 +3,8 @@
 calls             handles the calls, and checks what the caller may see
 reader            completes the bills in a store's response with joined accounts and adjustments
 joined_lines      computes the lines of accounts that are affected by joins
-differences       computes an adjustment: the line's current value, minus the closed line, minus earlier adjustments
+differences       computes an adjustment: the line's current value, minus the closed line, minus earlier
+                  adjustments
 plan_differences  the same for plan lines
 reviews           finds the adjustments that are due
 senders           determines the part of an adjustment that a sender reports

@@ -1,6 +1,7 @@
 """Splits closed bills and adjustments into calls that a store accepts, by account. Pure.
 
-What one account has can't be split, because a store takes it whole or not at all. Its largest lines then keep only their totals.
+What one account has can't be split, because a store takes it whole or not at all. Its largest lines then keep
+only their totals.
 """
 
 from __future__ import annotations

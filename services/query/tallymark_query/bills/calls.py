@@ -37,7 +37,8 @@ from tallymark_query.bills.reviews import Reviews
 from tallymark_query.statements import ClosedLine
 from tallymark_runtime.cluster.late_changes import changed
 
-# The number of partitions, the version of the joins, the partition, and the account after which its page begins.
+# The number of partitions, the version of the joins, the partition, and the account after which its page
+# begins.
 _CURSOR: Final = re.compile(r"(\d{1,6})\.(\d{1,19})\.(\d{1,6})\.(-1|\d{1,20})")
 
 

@@ -21,7 +21,9 @@ _PAUSE_S: Final = 0.02
 
 
 class Surroundings:
-    """The cluster around a query node's bills. Methods raise UnavailableError where the coordinator can't be reached.
+    """The cluster around a query node's bills.
+
+    Methods raise UnavailableError where the coordinator can't be reached.
 
     Attributes:
         asking: asks the stores.

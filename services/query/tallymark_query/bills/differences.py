@@ -54,8 +54,10 @@ def due_adjustments(
     Args:
         bill: with its present lines and all its adjustments.
         sources: by uid.
-        has_groups: whether the present lines have the same dimension values as the closed ones; an erasure changes them.
-        sent: the uids of metrics with senders. Their unchanged lines are yielded too, because usage may have moved between hours.
+        has_groups: whether the present lines have the same dimension values as the closed ones; an erasure
+            changes them.
+        sent: the uids of metrics with senders. Their unchanged lines are yielded too, because usage may have
+            moved between hours.
         terms_ns: earlier adjustments have no plan lines.
     """
     if bill.present is None:
@@ -72,7 +74,8 @@ def due_adjustments(
         source = sources.get(key.uid)
         if source is None or (source.code, source.is_feature) in gone:
             continue
-        # Only these lines have the corrections of sealed periods, of which other lines have had their adjustments at once.
+        # Only these lines have the corrections of sealed periods, of which other lines have had their
+        # adjustments at once.
         is_unsealed = key in present and (present[key].shares is not None or present[key].is_corrected)
         own = [
             one

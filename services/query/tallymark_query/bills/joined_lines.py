@@ -84,7 +84,10 @@ class JoinedLines:
     # ------------------------------------------------------------ usage
 
     async def usage(self, account: int, line: UsageLine, keys: Sequence[str], view: View) -> UsageLine:
-        """Return a line with the events that count for an account. It has no groups where these can't be read."""
+        """Return a line with the events that count for an account.
+
+        It has no groups where these can't be read.
+        """
         record = self._records[line.uid]
         if (
             not is_joinable(record.schema.code)

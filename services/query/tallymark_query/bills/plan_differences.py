@@ -1,7 +1,7 @@
 """Computes by how much the plan lines of a bill differ from those that it has with its adjustments. Pure.
 
-Differences are plan lines, too, so that a caller prices them as it prices a bill. A line that no longer holds is reversed as a
-whole, and the lines in its place are added: a price need not be linear in the quantity.
+Differences are plan lines, too, so that a caller prices them as it prices a bill. A line that no longer holds
+is reversed as a whole, and the lines in its place are added: a price need not be linear in the quantity.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ _Sums = dict[PlanLine, list[int]]  # included, over, and the overage under a har
 
 
 def quantity_adjustment(bill: BillInfo) -> AdjustmentLine | None:
-    """Return the adjustment of a closed bill's plans and seats, if one is due. A default plan has no seats."""
+    """Return the adjustment of a closed bill's plans and seats, if one is due.
+
+    A default plan has no seats.
+    """
     if bill.state != "closed" or bill.present is None or bill.present.plans is None:
         return None
     earlier = [

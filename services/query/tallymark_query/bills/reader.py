@@ -135,7 +135,8 @@ class _Completion:
             )
         found = []
         for one in adjustments:
-            # An open adjustment stands on the first bill behind the closed ones, and behind the adjusted line.
+            # An open adjustment stands on the first bill behind the closed ones, and behind the adjusted
+            # line.
             is_due = (
                 bill.start_ns <= max(one.due_ns, bill.open_ns) < bill.end_ns and self._payer(one) == account
             )
@@ -145,7 +146,10 @@ class _Completion:
         return msgspec.structs.replace(bill, adjustments=found)
 
     def _payer(self, one: AdjustmentLine) -> int:
-        """Return the account whose line an adjustment changes. Earlier releases have left that to the reader."""
+        """Return the account whose line an adjustment changes.
+
+        Earlier releases have left that to the reader.
+        """
         account = one.change.account_id
         return (
             account if one.details is not None else self._joins.payer(account, one.uid, one.change.end_ns - 1)
@@ -209,7 +213,8 @@ class _Completion:
 
         That concerns joined lines, and lines that span sealed periods.
 
-        The bill loses the lines that can't be compared. It `is_changing` if one of these has to be compared later.
+        The bill loses the lines that can't be compared. It `is_changing` if one of these has to be compared
+        later.
         """
         usage, is_pending, is_closed = [], False, bill.state == "closed"
         for line in present.usage:

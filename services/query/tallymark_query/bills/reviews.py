@@ -1,10 +1,11 @@
 """Reviews: compares the closed lines of marked accounts with their current totals, and stores the differences as adjustments.
 
-A store refuses adjustments that were computed before another review of the account, and keeps an account marked if it changed
-after the review read it. Any number of query nodes can therefore review concurrently, and may crash at any step.
+A store refuses adjustments that were computed before another review of the account, and keeps an account
+marked if it changed after the review read it. Any number of query nodes can therefore review concurrently,
+and may crash at any step.
 
-If a store refuses the adjustments of a page, the review retries only that page. Restarting the whole review could
-livelock two concurrent reviews of several months.
+If a store refuses the adjustments of a page, the review retries only that page. Restarting the whole review
+could livelock two concurrent reviews of several months.
 """
 
 from __future__ import annotations
@@ -206,8 +207,9 @@ class _Review:
         """Read bills, and store their adjustments. Return after which account the next page begins."""
         for _ in range(_ATTEMPTS_MAX):
             page, lines = await self._read(partition, read, marks)
-            # The store of a payer doesn't see the marks of joined accounts go, so it needs a record even without adjustments.
-            # One is enough, stored or refused: from then on, the store refuses all reviews that have read before this one.
+            # The store of a payer doesn't see the marks of joined accounts go, so it needs a record even
+            # without adjustments. One is enough, stored or refused: from then on, the store refuses all
+            # reviews that have read before this one.
             joined = self._joins.accounts.intersection(bill.account_id for bill in page.bills)
             accounts = {line.change.account_id for line in lines} | (joined - self._recorded)
             self._recorded |= joined
@@ -275,5 +277,8 @@ class _Review:
 
 
 def _first_month(mark: Mark) -> int:
-    """Return the first month whose bills a mark may concern. A bill is named by the clocks of its own zone."""
+    """Return the first month whose bills a mark may concern.
+
+    A bill is named by the clocks of its own zone.
+    """
     return month_number(mark.since_ns - MARGIN_NS)

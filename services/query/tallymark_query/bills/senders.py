@@ -93,8 +93,9 @@ class SentParts:
     async def _with_other_causes(self, line: AdjustmentLine, mark: Mark) -> Mark:
         """Return a mark whose `changed_ns` covers all changes in a line, where that decides what a sender reports.
 
-        A review starts from the marks of one partition. The line was read later, and may count accounts of other partitions.
-        A mark that was cleared since that read needs no care: the store then refuses this review's adjustments.
+        A review starts from the marks of one partition. The line was read later, and may count accounts of
+        other partitions. A mark that was cleared since that read needs no care: the store then refuses this
+        review's adjustments.
         """
         sender, payer = self._sender_of(line), line.change.account_id
         if sender is None or not line.change.start_ns < self._oldest_ns(sender) <= mark.changed_ns:
@@ -119,7 +120,8 @@ class SentParts:
         parts = await self._parts(line, mark, bill)
         if len(parts) == 1:
             return []
-        # The report log also lacks usage that was never reported, such as that of an account without a customer.
+        # The report log also lacks usage that was never reported, such as that of an account without a
+        # customer.
         corrections = {one.correction for one in (line, *bill.adjustments)}
         with contextlib.suppress(InvalidRequestError):  # raw events are gone
             if await self._stored_later(
@@ -152,7 +154,8 @@ class SentParts:
         if sender.record.start_ns <= change.start_ns:
             unsent = await self._unreported(sender, line, oldest_ns) - sum(map(_payable, earlier)) + by_sender
         elif bill.closed_ns and _adds_events(sender):
-            # The ledger has nothing of the line's beginning, so the events tell what has come since the closing.
+            # The ledger has nothing of the line's beginning, so the events tell what has come since the
+            # closing.
             corrections = {one.correction for one in (line, *earlier)}
             try:
                 later = await self._stored_later(
@@ -164,7 +167,8 @@ class SentParts:
         else:
             return [line]
         if change.start_ns < self._terms_ns and any(one.withheld for one in (line, *earlier)):
-            # Some of this month's excess is from before senders withheld it, and the line doesn't say how much.
+            # Some of this month's excess is from before senders withheld it, and the line doesn't say how
+            # much.
             unsent = sorted((0, unsent, _payable(line)))[1]
         if unsent in {0, _payable(line)}:
             return [line if unsent else sent]
@@ -215,7 +219,8 @@ class SentParts:
     async def _reported_from(self, sender: Sender, account: int, start_ns: int) -> tuple[int, int]:
         """Return the sum of the reports that cover the rest of an hour, and before it the instant from which they cover it.
 
-        A sender cuts an hour where a month starts. An hour stays whole if it was reported before the billing day was set.
+        A sender cuts an hour where a month starts. An hour stays whole if it was reported before the billing
+        day was set.
         """
         hour = hour_of(start_ns, sender.metric.zone)
         head = hour.start_ns, start_ns

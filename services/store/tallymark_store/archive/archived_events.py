@@ -32,9 +32,9 @@ _EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id", "partition")
 class EventsCursor:
     """Finds the first wanted events of an archive, file by file (`queries.scan.archived_rows.ArchivedEvents`).
 
-    Rows of a file are not in the order of offsets. So the cursor first selects wanted rows by their offsets, in the row group with
-    the lowest offset first, until no further group can have a lower offset than the selected rows. Then it makes the
-    events of these rows, in order.
+    Rows of a file are not in the order of offsets. So the cursor first selects wanted rows by their offsets,
+    in the row group with the lowest offset first, until no further group can have a lower offset than the
+    selected rows. Then it makes the events of these rows, in order.
     """
 
     def __init__(self, files: OpenedFiles, wanted: Wanted, count: int, event_ids: Sequence[bytes]) -> None:

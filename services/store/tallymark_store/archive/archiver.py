@@ -1,8 +1,9 @@
 """Decides when a store's partitions are archived and their files are merged.
 
-The archiver visits one partition at a time. Once enough events have accumulated that are committed, folded and on this store's
-own disk, it archives them. It also drops expired events (`retention`). On a nearly full disk, log slices have priority, because
-archiving them allows the log to be dropped. Merges and rewrites must leave enough free space for the log's next segment.
+The archiver visits one partition at a time. Once enough events have accumulated that are committed, folded
+and on this store's own disk, it archives them. It also drops expired events (`retention`). On a nearly full
+disk, log slices have priority, because archiving them allows the log to be dropped. Merges and rewrites must
+leave enough free space for the log's next segment.
 
 While the store is busy, archiving is postponed for as long as the log has space.
 """
@@ -139,7 +140,8 @@ class Archiver:
         """Archive the partitions that are due, and merge files.
 
         Raises:
-            DiskError: the disk refused something. Finished slices stay, and other partitions were not held up.
+            DiskError: the disk refused something. Finished slices stay, and other partitions were not held
+                up.
         """
         await self._take(is_forced=False)
 
@@ -182,7 +184,10 @@ class Archiver:
         return places
 
     async def remove_unlisted(self, number: int) -> None:
-        """Remove the files that stayed for readers when a partition's manifest was switched. Raises DiskError."""
+        """Remove the files that stayed for readers when a partition's manifest was switched.
+
+        Raises DiskError.
+        """
         async with self.archives.lock:
             archive = self.archives.settled(number)
             if archive is not None:
@@ -205,7 +210,8 @@ class Archiver:
                 except StoreClosingError:
                     raise
                 except Exception as error:
-                    # One partition that isn't archived holds the log of all; if others weren't, either, they would hold more.
+                    # One partition that isn't archived holds the log of all; if others weren't, either, they
+                    # would hold more.
                     _log.warning("partition %d: not everything could be archived: %s", number, repr(error))
                     failure = failure or error
         if failure is not None:

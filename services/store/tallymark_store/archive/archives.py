@@ -1,11 +1,12 @@
 """Tracks the archive of each partition in a store, and whether it is usable.
 
-An archive belongs to one replica, and carries that replica's id. When a replica is reset, its archive is discarded, even if the
-reset is only detected after a restart.
+An archive belongs to one replica, and carries that replica's id. When a replica is reset, its archive is
+discarded, even if the reset is only detected after a restart.
 
-A damaged archive is rebuilt from the log if the log is complete. If the log begins later, the archive may hold the only copy of
-its events, so it is **refused** instead: its files stay untouched, nothing is added, and no more of the log is dropped. An
-archive that ends before the log begins is also refused, because new files would hide the gap.
+A damaged archive is rebuilt from the log if the log is complete. If the log begins later, the archive may
+hold the only copy of its events, so it is **refused** instead: its files stay untouched, nothing is added,
+and no more of the log is dropped. An archive that ends before the log begins is also refused, because new
+files would hide the gap.
 """
 
 from __future__ import annotations
@@ -217,8 +218,8 @@ class Archives(Mapping[int, PartitionArchive]):
             self.refuse(number, f"it holds more than the log, which ends at offset {partition.log_end}")
             return None
         if found is None:
-            # After a snapshot without an archive, earlier raw events are nowhere. The manifest says so from the beginning,
-            # which tells such an archive from one that got lost.
+            # After a snapshot without an archive, earlier raw events are nowhere. The manifest says so from
+            # the beginning, which tells such an archive from one that got lost.
             found = Manifest(number, copy_id, end_offset=log_start, start_offset=log_start)
             if log_start > 0:
                 await shared.threads.run(manifests.publish, disk, found, shared.pinned.names(number))
@@ -236,7 +237,8 @@ class Archives(Mapping[int, PartitionArchive]):
         """Begin an archive anew, or refuse it, because a file is damaged.
 
         Raises:
-            DiskError: the disk can't read the file, for the first time in a row: the next time it may. Nothing has changed.
+            DiskError: the disk can't read the file, for the first time in a row: the next time it may.
+                Nothing has changed.
         """
         if isinstance(error, UnreadableError) and self._unreadable.get(number) != error.name:
             self._unreadable[number] = error.name

@@ -1,8 +1,8 @@
 """The fields of the intermediate tables used to convert logged events to archive columns.
 
-The native core's header declares the same fields, in `tm_decoding` and the related structs. Fixed-width values are written
-directly to their columns. For ids, strings and property sets, `tm_decode_records` records only positions; other functions then
-write them to a pool that is sized for the longest possible result.
+The native core's header declares the same fields, in `tm_decoding` and the related structs. Fixed-width
+values are written directly to their columns. For ids, strings and property sets, `tm_decode_records` records
+only positions; other functions then write them to a pool that is sized for the longest possible result.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Writes an offset range of an archive file to a new file.
 
-A replica that installs a snapshot needs this: the sender's archive may extend beyond the snapshot, and the replica's own files
-may overlap the sender's. Memory holds one row group of the source file and one of the new file.
+A replica that installs a snapshot needs this: the sender's archive may extend beyond the snapshot, and the
+replica's own files may overlap the sender's. Memory holds one row group of the source file and one of the new
+file.
 """
 
 from __future__ import annotations
@@ -83,7 +84,9 @@ def write_part(
     *,
     change: Callable[[pa.Table], pa.Table] = compacted,
 ) -> ArchiveFile | None:
-    """Write some rows of a file to a new one; return None, and write no file, where there are none. Raises as `cut`.
+    """Write some rows of a file to a new one; return None, and write no file, where there are none.
+
+    Raises as `cut`.
 
     Args:
         disk: the folder.
@@ -104,9 +107,9 @@ def write_part(
 
 
 class PartWriter:
-    """Writes rows of a file to a new one, in full row groups. The block that it manages removes the new file when it fails.
+    """Writes rows of a file to a new one, in full row groups.
 
-    The arguments are those of `write_part`.
+    The block that it manages removes the new file when it fails. The arguments are those of `write_part`.
     """
 
     def __init__(

@@ -47,11 +47,11 @@ class DecodedGroup:
 
     Attributes:
         rows: of the row group.
-        numbers: by column a number for each row, or a single 0 for all rows. NULL is 0, and an unsigned number is the signed
-            number of the same bits. A word has its number in the log. `metric`, `dimensions` and `properties` have the place
-            of each row's text in `texts`.
-        texts: by column its texts, in the form that they have in the log. `value_text` and `id` have a text for each row, unless
-            the kinds of their rows are a single 0. An id is a text as the file has it.
+        numbers: by column a number for each row, or a single 0 for all rows. NULL is 0, and an unsigned
+            number is the signed number of the same bits. A word has its number in the log. `metric`,
+            `dimensions` and `properties` have the place of each row's text in `texts`.
+        texts: by column its texts, in the form that they have in the log. `value_text` and `id` have a text
+            for each row, unless the kinds of their rows are a single 0. An id is a text as the file has it.
     """
 
     def __init__(self, rows: int) -> None:
@@ -95,7 +95,10 @@ class DecodedGroup:
         return self.numbers[name].take(rows, mode="clip")  # a single number stands for all rows
 
     def columns(self, names: Sequence[str], uid: IntArray | None, account: IntArray | None) -> Columns:
-        """Return the named columns as the core takes them. `uid`, `account`: the value of all rows, if they have one."""
+        """Return the named columns as the core takes them.
+
+        `uid`, `account`: the value of all rows, if they have one.
+        """
         numbers = {name: self.numbers[name] for name in names}
         values = self.texts["value_text"] if "value_text" in numbers else _NO_TEXTS
         sets = self.texts["dimensions"] if "dimensions" in numbers else _NO_TEXTS
@@ -179,7 +182,10 @@ def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
 
 
 def _property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np.int32], Texts]:
-    """Return which property set each row has, and the sets in the form that they have in the log. Set 0 is empty."""
+    """Return which property set each row has, and the sets in the form that they have in the log.
+
+    Set 0 is empty.
+    """
     if array.null_count == len(array):
         return _NO_PLACES, _NO_TEXTS
     data, ends = _bytes_of(array.dictionary)

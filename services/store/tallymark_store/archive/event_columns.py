@@ -1,11 +1,13 @@
 """Converts log records to sorted Arrow columns, without running Python code per event.
 
-This module owns the columns of archive files (`file_schema`; docs/reference/archive.md describes them). A `Slice` consumes the
-runs of a `RecordCursor` in order. `tables` then sorts the accepted events by (metric uid, account, time, offset) and builds Arrow
-tables from them, usually one. The caller limits a slice's events and bytes. A slice keeps no reference to the log's buffers.
+This module owns the columns of archive files (`file_schema`; docs/reference/archive.md describes them). A
+`Slice` consumes the runs of a `RecordCursor` in order. `tables` then sorts the accepted events by (metric
+uid, account, time, offset) and builds Arrow tables from them, usually one. The caller limits a slice's events
+and bytes. A slice keeps no reference to the log's buffers.
 
-The log stores a property set once for all events that share it, but each metric splits the set by its own dimensions. A small
-record can therefore expand into very many strings, so their size per table is limited (`SETS_BYTES`).
+The log stores a property set once for all events that share it, but each metric splits the set by its own
+dimensions. A small record can therefore expand into very many strings, so their size per table is limited
+(`SETS_BYTES`).
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ from tallymark_store.queries.scan.record_source import ByteArray, IntArray
 
 SORT_KEY: Final = ("metric_uid", "account", "time_ns", "offset")
 
-# Words by their number in the log. Where 0 means nothing in the log, it is NULL here, and the first word has number 1.
+# Words by their number in the log. Where 0 means nothing in the log, it is NULL here, and the first word has
+# number 1.
 VALUE_KINDS: Final = ("text", "uint64")
 OPERATIONS: Final = ("none", "add", "remove")
 ID_KINDS: Final = ("text", "bytes", "uuid", "int")
@@ -63,8 +66,8 @@ def file_schema() -> pa.Schema:
             pa.field("operation", word, nullable=False),
             pa.field("id", pa.string()),
             pa.field("id_kind", word),
-            # A property set is one JSON text, not a column for each key: all files have the same columns, and a set that many
-            # events share is stored once a row group.
+            # A property set is one JSON text, not a column for each key: all files have the same columns, and
+            # a set that many events share is stored once a row group.
             pa.field("dimensions", name),
             pa.field("properties", name),
             pa.field("partition", pa.uint16(), nullable=False),
@@ -240,7 +243,8 @@ class Slice:
             numbers, slots, rows, names.alike, sets.bounds, SETS_BYTES, memo, entries, found, counted
         )
         count = int(counted[0])
-        # In the order of the log, texts are more like their neighbours, and smaller in a file. Entries of earlier metrics follow.
+        # In the order of the log, texts are more like their neighbours, and smaller in a file. Entries of
+        # earlier metrics follow.
         latest = memo[memo >= 0]
         is_other = np.ones(count, np.bool_)
         is_other[latest] = False
@@ -260,7 +264,10 @@ class Slice:
 
 
 def _in_order(column: npt.NDArray[_Word], order: npt.NDArray[np.intp]) -> npt.NDArray[_Word]:
-    """Return a column's rows in an order. Most columns have one value in all rows, and are returned as they are."""
+    """Return a column's rows in an order.
+
+    Most columns have one value in all rows, and are returned as they are.
+    """
     if (column == column[0]).all():
         return column
     taken: npt.NDArray[_Word] = column.take(order)

@@ -1,7 +1,8 @@
 """An archive's remote storage (`Home`): a folder or an object store for files that will never be merged again.
 
-Remote objects are immutable. Only the manifest, on the local disk, determines which files an archive contains. Each replica has
-its own remote folder, and an object's name includes its checksum, so writers never collide and uploads are idempotent::
+Remote objects are immutable. Only the manifest, on the local disk, determines which files an archive
+contains. Each replica has its own remote folder, and an object's name includes its checksum, so writers never
+collide and uploads are idempotent::
 
     URL/p-0003/<replica id>/events-<from>-<to>-<checksum>.parquet
 

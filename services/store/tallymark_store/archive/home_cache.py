@@ -78,7 +78,10 @@ class HomeCache:
         return key in self._pins
 
     def surplus(self) -> list[tuple[Key, Cached]]:
-        """Return the files that have to go, the least recently used one first. Pinned files are never among them."""
+        """Return the files that have to go, the least recently used one first.
+
+        Pinned files are never among them.
+        """
         found = []
         left = self.bytes
         for key, cached in self._files.items():

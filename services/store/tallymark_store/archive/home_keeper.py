@@ -1,10 +1,10 @@
 """Uploads final archive files to remote storage, and deletes remote objects that no manifest lists.
 
-The keeper visits one partition at a time. It uploads a final file and then marks the file as remote in the manifest. From then on
-the local file is only a cached copy (`local_files`).
+The keeper visits one partition at a time. It uploads a final file and then marks the file as remote in the
+manifest. From then on the local file is only a cached copy (`local_files`).
 
-Remote storage is accessed from dedicated threads, so only readers of remote files ever wait for it. All decisions are made on the
-event loop, between those threads' calls.
+Remote storage is accessed from dedicated threads, so only readers of remote files ever wait for it. All
+decisions are made on the event loop, between those threads' calls.
 """
 
 from __future__ import annotations
@@ -136,7 +136,8 @@ class HomeKeeper:
     def _report_change(self, problem: str) -> None:
         if problem and not self.problem:
             self._report(
-                f"the archive's remote storage is failing; until it is fixed, final files stay local and remote-only files can't be "
+                "the archive's remote storage is failing; until it is fixed, final files stay local and "
+                "remote-only files can't be "
                 f"read: {problem}"
             )
         elif self.problem and not problem:
@@ -323,7 +324,10 @@ def _remove_cached(disk: Disk) -> None:
 
 
 def _is_discarded(disk: Disk, copy_id: str) -> bool:
-    """Whether the archive of a copy is gone from its folder. A manifest that can't be read may be its manifest."""
+    """Whether the archive of a copy is gone from its folder.
+
+    A manifest that can't be read may be its manifest.
+    """
     try:
         file = disk.open(MANIFEST)
     except FileMissingError:

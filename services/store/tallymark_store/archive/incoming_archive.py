@@ -1,18 +1,18 @@
 """Stages an archive that arrives with a snapshot, under temporary names in the partition's archive folder.
 
-A replica that installs a snapshot of offset X also receives the events below X: the sender's files, except those that it already
-has. Stores archive independently, so the sender's archive may extend beyond X. The file that contains X is then cut, so that the
-archive ends where the log begins. The sender's archive may also begin later than this replica's, or have gaps; the replica keeps
-its own files for those ranges (`own_parts`). The manifest lists offsets that are in neither archive as gaps. The result carries
-this replica's id::
+A replica that installs a snapshot of offset X also receives the events below X: the sender's files, except
+those that it already has. Stores archive independently, so the sender's archive may extend beyond X. The file
+that contains X is then cut, so that the archive ends where the log begins. The sender's archive may also
+begin later than this replica's, or have gaps; the replica keeps its own files for those ranges (`own_parts`).
+The manifest lists offsets that are in neither archive as gaps. The result carries this replica's id::
 
     in-events-<from>-<to>.parquet ...                     incomplete: kept for a retry, removed at startup
     in-events-... in-MANIFEST.json                        complete: activated once the log that begins at X is on disk
     events-... in-events-... in-MANIFEST.json             the files are being renamed
     events-... in-MANIFEST.json MANIFEST.json             active; in-MANIFEST.json and unlisted files are removed
 
-`finish` runs these steps, resuming after the last completed step. The snapshot's checkpoint is published only afterwards, so
-startup calls `finish` (again) when it finds a log without a checkpoint.
+`finish` runs these steps, resuming after the last completed step. The snapshot's checkpoint is published only
+afterwards, so startup calls `finish` (again) when it finds a log without a checkpoint.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ def offered(data: bytes, partition: int, offset: int) -> Manifest:
     manifest = manifests.decode(data)
     if manifest.partition != partition or manifest.end_offset < offset:
         raise ArchiveError(
-            f"the offered archive belongs to partition {manifest.partition}, and ends at offset {manifest.end_offset}"
+            f"the offered archive belongs to partition {manifest.partition}, and ends at offset "
+            f"{manifest.end_offset}"
         )
     if any(not 0 < file.bytes <= _FILE_BYTES_MAX for file in manifest.files):
         raise ArchiveError("the offered archive has a file with an invalid size")
@@ -59,7 +60,8 @@ def offered(data: bytes, partition: int, offset: int) -> Manifest:
 def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
     """Return the places in an offered manifest of the files that have to be fetched for a snapshot of `offset`.
 
-    Files of this copy's archive and of an earlier try count if all of their bytes are right. Other incoming files are removed.
+    Files of this copy's archive and of an earlier try count if all of their bytes are right. Other incoming
+    files are removed.
 
     Raises:
         DiskError: the disk can't be read.
@@ -127,7 +129,10 @@ def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
 
 
 def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
-    """Return the manifest of a copy's archive; None where there is none, or it is damaged. Raises DiskError."""
+    """Return the manifest of a copy's archive; None where there is none, or it is damaged.
+
+    Raises DiskError.
+    """
     try:
         file = disk.open(manifests.NAME)
     except FileMissingError:
@@ -290,7 +295,10 @@ def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = fro
 
 
 def clear(disk: Disk) -> None:
-    """Remove all incoming files. The mark goes first, and durably, so that no incomplete archive is ever marked."""
+    """Remove all incoming files.
+
+    The mark goes first, and durably, so that no incomplete archive is ever marked.
+    """
     names = [name for name in disk.list() if name.startswith(INCOMING)]
     for name in sorted(names, key=lambda name: name != _STAGED):
         with contextlib.suppress(FileMissingError):  # the archiver and a snapshot may both clear the folder

@@ -1,7 +1,7 @@
 """Imports pyarrow on first use.
 
-The first user is a thread that writes or reads an archive file. Without pyarrow, a store starts faster and uses some tens of
-megabytes less memory.
+The first user is a thread that writes or reads an archive file. Without pyarrow, a store starts faster and
+uses some tens of megabytes less memory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Gives readers archive files on the local disk, fetching them from remote storage when needed.
 
-A fetched file stays in a cache (`home_cache`). When the cache exceeds its limit, files are evicted, but each only after a fresh
-check that it still exists in remote storage.
+A fetched file stays in a cache (`home_cache`). When the cache exceeds its limit, files are evicted, but each
+only after a fresh check that it still exists in remote storage.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ class LocalFiles:
     def damaged(self, number: int, why: str, reader: object = None, file: ArchiveFile | None = None) -> bool:
         """Handle damage that a query has found: fetch the file again where it is at home, else stop using the archive.
 
-        Returns False where the query may begin again: the file is fetched, or `reader` belongs to an earlier archive.
+        Returns False where the query may begin again: the file is fetched, or `reader` belongs to an earlier
+        archive.
         """
         archive = self._archives.get(number)
         is_present = archive is not None and (reader is None or archive.reader is reader)
@@ -107,7 +108,8 @@ class LocalFiles:
             await shield(task)
         except (HomeError, DiskError) as error:
             raise UnavailableError(
-                f"partition {key.partition}: the required raw events are in the archive's remote storage, which can't be "
+                f"partition {key.partition}: the required raw events are in the archive's remote storage, "
+                "which can't be "
                 f"read now: {error}"
             ) from error
         except asyncio.CancelledError:

@@ -8,9 +8,10 @@ A partition's archive folder holds::
     home-events-...                      cached files from remote storage (`home`)
     in-...                               an archive that is arriving with a snapshot (`incoming_archive`)
 
-First the files are written and synced, and the folder is synced. Then the manifest is written under a temporary name, synced and
-renamed, and the folder is synced again. Only then are files removed that the new manifest doesn't list. A crash at any step
-therefore leaves either the old archive or the new archive intact. Unlisted files are garbage: `load` removes them.
+First the files are written and synced, and the folder is synced. Then the manifest is written under a
+temporary name, synced and renamed, and the folder is synced again. Only then are files removed that the new
+manifest doesn't list. A crash at any step therefore leaves either the old archive or the new archive intact.
+Unlisted files are garbage: `load` removes them.
 
 Other tools can read the manifest: it is one line of JSON that ends with the CRC-32C of the preceding bytes.
 """
@@ -48,7 +49,10 @@ def added(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, 
 
 
 def dropped_within(dropped: Iterable[Dropped], ranges: Iterable[tuple[int, int]]) -> list[Dropped]:
-    """Return the events dropped at offsets of some ranges. Where an entry reaches beyond a range, its number is a maximum."""
+    """Return the events dropped at offsets of some ranges.
+
+    Where an entry reaches beyond a range, its number is a maximum.
+    """
     found = []
     taken = list(ranges)
     for item in dropped:
@@ -69,19 +73,20 @@ def dropped_within(dropped: Iterable[Dropped], ranges: Iterable[tuple[int, int]]
 class Manifest(msgspec.Struct, frozen=True):
     """The archive of one replica.
 
-    Files are in the order of their offsets, and no offset is in two of them. At offsets between two files, or behind the last
-    one, no event was accepted.
+    Files are in the order of their offsets, and no offset is in two of them. At offsets between two files, or
+    behind the last one, no event was accepted.
     """
 
     partition: int
     copy_id: str  # of the copy whose log the events come from; another copy begins another archive
-    # Exclusive. Every accepted event from `start_offset` up to here is in a file, was dropped, or lies in a gap.
+    # Exclusive. Every accepted event from `start_offset` up to here is in a file, was dropped, or lies in a
+    # gap.
     end_offset: int = 0
     files: tuple[ArchiveFile, ...] = ()
     format_version: int = FORMAT_VERSION
     start_offset: int = 0  # inclusive; neither this copy's log nor its archive ever had what lies below
-    # Ranges of offsets [from, to) that the archive lacks, because the sender of a snapshot lacked them. Sorted and disjoint.
-    # No file reaches from one side of a gap to the other.
+    # Ranges of offsets [from, to) that the archive lacks, because the sender of a snapshot lacked them.
+    # Sorted and disjoint. No file reaches from one side of a gap to the other.
     gaps: tuple[tuple[int, int], ...] = ()
     dropped: tuple[Dropped, ...] = ()  # one entry a metric, in the order of uids
 
@@ -161,7 +166,10 @@ def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[tuple[int, int]]
 
 
 def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
-    """Return the name of the file of a range. Names sort as offsets do, and an archive never uses one for other bytes."""
+    """Return the name of the file of a range.
+
+    Names sort as offsets do, and an archive never uses one for other bytes.
+    """
     again = f"-r{rewritten}" if rewritten else ""
     return f"events-{start_offset:020d}-{end_offset:020d}{again}{SUFFIX}"
 
@@ -274,7 +282,8 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_home: bool = Fals
         manifest = decode(file.read(0, file.size()).tobytes())
     finally:
         file.close()
-    disk.sync_dir()  # a crash may have followed the rename: the name has to be durable before anything relies on it
+    # a crash may have followed the rename: the name has to be durable before anything relies on it
+    disk.sync_dir()
     _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
     names = set(disk.list())
     for listed in manifest.files:
@@ -327,7 +336,9 @@ def publish(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()
 
 
 def write_lacks(disk: Disk, lacks: Lacks) -> None:
-    """Note durably, in a partition's archive folder, that the archive is missing. A later archive removes the note.
+    """Note durably, in a partition's archive folder, that the archive is missing.
+
+    A later archive removes the note.
 
     Raises:
         DiskError: the disk refused.
@@ -344,7 +355,8 @@ def write_lacks(disk: Disk, lacks: Lacks) -> None:
 def discard(disk: Disk) -> None:
     """Remove an archive: first its manifest, so that no crash leaves a manifest that lists missing files.
 
-    Incoming files stay, as they belong to the next copy, and so do cached files, which the home's keeper removes.
+    Incoming files stay, as they belong to the next copy, and so do cached files, which the home's keeper
+    removes.
     """
     if NAME in disk.list():
         disk.remove(NAME)

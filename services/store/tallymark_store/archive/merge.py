@@ -1,11 +1,12 @@
 """Merges several sorted files with adjacent offset ranges into one, in bounded memory.
 
-The merge loads one row group of each file. It takes the rows that sort before all unread rows, sorts them and writes them. Memory
-therefore holds at most one row group per file and a part of the output, however large the files are. All checksums are verified
-before anything is read.
+The merge loads one row group of each file. It takes the rows that sort before all unread rows, sorts them and
+writes them. Memory therefore holds at most one row group per file and a part of the output, however large the
+files are. All checksums are verified before anything is read.
 
-For typical events, most columns have the same value in every row: a single metric, a single partition, NULL for unused features.
-Columns whose statistics show them to be constant aren't read, and constant columns aren't sorted.
+For typical events, most columns have the same value in every row: a single metric, a single partition, NULL
+for unused features. Columns whose statistics show them to be constant aren't read, and constant columns
+aren't sorted.
 """
 
 from __future__ import annotations
@@ -288,7 +289,10 @@ def joined(tables: list[pa.Table]) -> pa.Table:
 
 
 def _joined_pieces(pieces: list[Piece], repeated: _Repeated, order: pa.Array | None = None) -> Piece:
-    """One piece of several, in another order where that is given. What is constant is neither copied nor moved."""
+    """One piece of several, in another order where that is given.
+
+    What is constant is neither copied nor moved.
+    """
     if len(pieces) == 1:
         return pieces[0]
     constants = _shared(pieces)
@@ -363,8 +367,8 @@ class _Output:
 class _Sorter:
     """Sorts rows of several files, a row group at a time.
 
-    A row group of the result is made of a slice of each file, and no table is ever larger. The arrays of keys and of the order
-    are used again and again, because new memory costs more than the sorting.
+    A row group of the result is made of a slice of each file, and no table is ever larger. The arrays of keys
+    and of the order are used again and again, because new memory costs more than the sorting.
     """
 
     def __init__(self, rows: int, repeated: _Repeated) -> None:
@@ -392,7 +396,8 @@ class _Sorter:
                 continue
             before = at - starts
             order = self._order[:count]
-            # Files are in the order of offsets, and so are equal keys within each file: a stable merge needs no offsets.
+            # Files are in the order of offsets, and so are equal keys within each file: a stable merge needs
+            # no offsets.
             uids, accounts, times = self._keys
             if core.merge_runs(uids, accounts, times, at, ends, len(at), order, count) == NO_MEMORY:
                 raise MemoryError("not enough memory to merge archive files")

@@ -1,17 +1,19 @@
 """Decides when archiving yields to ingestion, and which archive files are merged. Pure.
 
-Archiving an event costs about half as much as ingesting it. The archiver therefore waits while the store is busy (`Load`), for as
-long as the log has space, and catches up later. If a store is always busy, the archiver falls behind up to that limit and then
-keeps pace with new events.
+Archiving an event costs about half as much as ingesting it. The archiver therefore waits while the store is
+busy (`Load`), for as long as the log has space, and catches up later. If a store is always busy, the archiver
+falls behind up to that limit and then keeps pace with new events.
 
-Files are grouped into **tiers** by row count: below BASE_ROWS, below FAN_IN times that, and so on. FAN_IN adjacent files of one
-tier or lower tiers are merged into one, up to the maximum size. A file of more than half the maximum size is **full**, and is
-never merged again. An event is therefore rewritten about once per tier, or once in total on a store under load. No run of FAN_IN
-adjacent files of one tier and lower tiers remains.
+Files are grouped into **tiers** by row count: below BASE_ROWS, below FAN_IN times that, and so on. FAN_IN
+adjacent files of one tier or lower tiers are merged into one, up to the maximum size. A file of more than
+half the maximum size is **full**, and is never merged again. An event is therefore rewritten about once per
+tier, or once in total on a store under load. No run of FAN_IN adjacent files of one tier and lower tiers
+remains.
 
-No merge reaches across months, so that a backup stores an ended month once. A file's month is that of the latest event in it or
-in an earlier file, so late events count with the month in which they came. A month has ended when a file of
-a later month follows. Its files are then merged once more, whatever their tiers, and are **final**, like full files.
+No merge reaches across months, so that a backup stores an ended month once. A file's month is that of the
+latest event in it or in an earlier file, so late events count with the month in which they came. A month has
+ended when a file of a later month follows. Its files are then merged once more, whatever their tiers, and are
+**final**, like full files.
 """
 
 from __future__ import annotations
@@ -95,7 +97,10 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
 
 
 def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> list[ArchiveFile]:
-    """Return the files that are never merged again, and aren't at home yet. The arguments are those of `next_merge`."""
+    """Return the files that are never merged again, and aren't at home yet.
+
+    The arguments are those of `next_merge`.
+    """
     alone = {run.first for run in _runs(files, gaps) if run.has_ended and run.end - run.first == 1}
     return [
         file for place, file in enumerate(files) if place in alone or (is_full(file) and not file.at_home)
@@ -128,7 +133,10 @@ def _runs(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list
 
 
 def _end_of(files: Sequence[ArchiveFile], first: int, end: int) -> int:
-    """Return the end of those files [first, end) that fit into one. At least two do, because no file is full."""
+    """Return the end of those files [first, end) that fit into one.
+
+    At least two do, because no file is full.
+    """
     rows = size = 0
     for place in range(first, end):
         rows += files[place].rows

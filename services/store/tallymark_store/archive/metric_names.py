@@ -1,7 +1,7 @@
 """Maps codes to metrics by offset, and metrics to their dimensions: a copy for use in a thread, as arrays for the native core.
 
-A code that was deleted and created again refers to a different metric from the offset of its schema record onwards. The dimension
-keys of a uid never change, so one list per metric is valid for all of its events.
+A code that was deleted and created again refers to a different metric from the offset of its schema record
+onwards. The dimension keys of a uid never change, so one list per metric is valid for all of its events.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The `account_name` column of archive files: the account names that the partition knows when it writes a file.
 
-A merge looks the names up again, so a forgotten name disappears when the files that contain it are replaced. Only partitions that
-have names write the column, because every store in their cluster can read it.
+A merge looks the names up again, so a forgotten name disappears when the files that contain it are replaced.
+Only partitions that have names write the column, because every store in their cluster can read it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class AccountTexts:
         self._texts = table.texts
 
     def of(self, accounts: npt.NDArray[np.uint64]) -> pa.DictionaryArray:
-        """Return the names of rows whose accounts are given, NULL where an account has none. Rows of an account are neighbours."""
+        """Return the names of rows whose accounts are given, NULL where an account has none.
+
+        Rows of an account are neighbours.
+        """
         changes = np.flatnonzero(accounts[1:] != accounts[:-1]) + 1
         heads = np.concatenate((np.zeros(min(len(accounts), 1), np.int64), changes))
         own = accounts[heads]

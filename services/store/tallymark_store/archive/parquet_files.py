@@ -1,16 +1,19 @@
 """Writes sorted tables to Parquet files through a disk port, and reads the files back by row group.
 
-Each column uses the encoding that keeps typical events small: deltas for sorted numbers, dictionaries for strings and property
-sets. Columns that shrink further are compressed with zstd. Row groups have a size limit, and statistics for the columns that
-queries filter on, so a reader fetches only the few groups that may contain an account's events.
+Each column uses the encoding that keeps typical events small: deltas for sorted numbers, dictionaries for
+strings and property sets. Columns that shrink further are compressed with zstd. Row groups have a size limit,
+and statistics for the columns that queries filter on, so a reader fetches only the few groups that may
+contain an account's events.
 
-A file is written in pieces with a sync after each, so that the log's syncs can run in between. Its content is durable when
-`close` returns, and its name is durable once the caller syncs the folder.
+A file is written in pieces with a sync after each, so that the log's syncs can run in between. Its content is
+durable when `close` returns, and its name is durable once the caller syncs the folder.
 
-Parquet takes about 6 ns per row for each of 16 columns, whatever their content. lz4 is no faster than zstd here, because only
-columns that shrink are compressed. A slice costs 281 to 493 ns per event, and a merge 353 to 590 ns.
+Parquet takes about 6 ns per row for each of 16 columns, whatever their content. lz4 is no faster than zstd
+here, because only columns that shrink are compressed. A slice costs 281 to 493 ns per event, and a merge 353
+to 590 ns.
 
-This module reads files and never memory-maps them, so a bad sector raises an error instead of killing the process.
+This module reads files and never memory-maps them, so a bad sector raises an error instead of killing the
+process.
 """
 
 from __future__ import annotations
@@ -49,8 +52,8 @@ _STATISTICS: Final = (
     "metric", "metric_uid", "account", "time_ns", "time_given", "append_time_ns", "value", "value_kind", "operation",
     "id_kind", "partition", "offset",
 )  # fmt: skip
-# Nothing is left to compress in the other columns: differences of offsets and times, and repeated words, take a few bits. An
-# attempt would cost more than everything else.
+# Nothing is left to compress in the other columns: differences of offsets and times, and repeated words, take
+# a few bits. An attempt would cost more than everything else.
 _COMPRESSED: Final = (
     "account", "time_given", "value", "value_text", "id", "dimensions", "properties", NAME_COLUMN,
 )  # fmt: skip
@@ -134,7 +137,10 @@ class _Sink(io.RawIOBase):
 
 
 class _Source(io.RawIOBase):
-    """A file of a disk port that pyarrow can read from. It is open only during a read: a merge reads many files at once."""
+    """A file of a disk port that pyarrow can read from.
+
+    It is open only during a read: a merge reads many files at once.
+    """
 
     def __init__(self, disk: Disk, name: str) -> None:
         super().__init__()
@@ -173,7 +179,8 @@ class FileWriter:
         name: of the file; an earlier file of that name is overwritten.
         first: typical rows, by which encodings are chosen.
         metadata: goes into the file's key-value metadata.
-        accounts: the names of accounts. None: the rows may have the column of names already, or no account has a name.
+        accounts: the names of accounts. None: the rows may have the column of names already, or no account
+            has a name.
     """
 
     def __init__(
@@ -253,7 +260,10 @@ def write_file(
     check: Callable[[], None] = lambda: None,
     accounts: AccountTexts | None = None,
 ) -> Written:
-    """Write sorted tables, one after the other, to one file. Raises DiskError, and the errors of `check`, called between tables."""
+    """Write sorted tables, one after the other, to one file.
+
+    Raises DiskError, and the errors of `check`, called between tables.
+    """
     writer: FileWriter | None = None
     try:
         for table in tables:
@@ -269,7 +279,10 @@ def write_file(
 
 
 def open_file(disk: Disk, name: str) -> pq.ParquetFile:
-    """Open a file for reading, a column of a row group at a time. It must keep its name. Raises DiskError, as do reads from it."""
+    """Open a file for reading, a column of a row group at a time.
+
+    It must keep its name. Raises DiskError, as do reads from it.
+    """
     return pq.ParquetFile(pa.PythonFile(_Source(disk, name), mode="r"), pre_buffer=False)
 
 

@@ -1,7 +1,7 @@
 """The archive of one replica, and the steps that change it.
 
-Each step has three phases: the event loop plans it, a thread writes a file, and the loop replaces the manifest once the file is
-durable. If the replica is discarded meanwhile, the new file isn't listed.
+Each step has three phases: the event loop plans it, a thread writes a file, and the loop replaces the
+manifest once the file is durable. If the replica is discarded meanwhile, the new file isn't listed.
 """
 
 from __future__ import annotations
@@ -79,9 +79,11 @@ class PartitionArchive:
         disk: the folder of the files.
         reader: opens the files for queries.
         retention: which file to look into next for events to be dropped.
-        is_certain: False while nobody knows whether the disk has `manifest` or the next one. The archive has to be opened
-            again then; reads can rely on `manifest` all the same, because the files that it lists are still there.
-        is_switched: set unless the manifest is being switched: a file that is pinned meanwhile may be removed all the same.
+        is_certain: False while nobody knows whether the disk has `manifest` or the next one. The archive has
+            to be opened again then; reads can rely on `manifest` all the same, because the files that it
+            lists are still there.
+        is_switched: set unless the manifest is being switched: a file that is pinned meanwhile may be removed
+            all the same.
         updated_ns: when the archive last caught up with the log, or was opened.
     """
 
@@ -199,8 +201,8 @@ class PartitionArchive:
     def update_rules(self, *, at_once: bool) -> None:
         """Find out which events are to be dropped by now; unless it is `at_once`, only every `RULES_NS`.
 
-        The time is the partition's log time, or this node's clock where that is behind: a leader's clock that ran ahead
-        must not have events dropped, as these never come back.
+        The time is the partition's log time, or this node's clock where that is behind: a leader's clock that
+        ran ahead must not have events dropped, as these never come back.
         """
         shared = self._shared
         now_ns = shared.clock.monotonic_ns()
@@ -303,7 +305,8 @@ class PartitionArchive:
     async def list_at_home(self, file: ArchiveFile) -> ArchiveFile | None:
         """Note in the manifest that a file is at the archive's home, and give the local one the name of a cached file.
 
-        Returns the manifest's new entry; None where the archive doesn't have the file any more, or somebody reads it.
+        Returns the manifest's new entry; None where the archive doesn't have the file any more, or somebody
+        reads it.
         """
         shared, listed = self._shared, self.listed(file)
         if listed is None or file.name in shared.pinned.names(self.manifest.partition):

@@ -1,15 +1,16 @@
 """Reads an archive: memory-maps its files, and provides views that find the row groups a query needs.
 
-An `ArchiveReader` belongs to one replica's archive. A query takes a `view` of one manifest on the event loop; any thread may then
-read the view, one row group or footer at a time. Files that a merge removes are mapped beforehand (`keep`), and stay mapped for
-as long as an older view exists (`Generation`).
+An `ArchiveReader` belongs to one replica's archive. A query takes a `view` of one manifest on the event loop;
+any thread may then read the view, one row group or footer at a time. Files that a merge removes are mapped
+beforehand (`keep`), and stay mapped for as long as an older view exists (`Generation`).
 
-A query decodes little: the manifest's offsets and times select the files, footer statistics select the row groups, and only the
-needed columns are decoded. The reader parses each footer once. It keeps the statistics as small arrays (`FileIndex`), and caches
-the most recently used footers and small decoded row groups. All readers of a store share one memory budget (`ReaderMemory`).
+A query decodes little: the manifest's offsets and times select the files, footer statistics select the row
+groups, and only the needed columns are decoded. The reader parses each footer once. It keeps the statistics
+as small arrays (`FileIndex`), and caches the most recently used footers and small decoded row groups. All
+readers of a store share one memory budget (`ReaderMemory`).
 
-Every byte is verified when it is read: a footer against its checksum in the manifest, and each column page against its own
-checksum. Corruption therefore raises `ArchiveDamagedError`, and never changes a result.
+Every byte is verified when it is read: a footer against its checksum in the manifest, and each column page
+against its own checksum. Corruption therefore raises `ArchiveDamagedError`, and never changes a result.
 """
 
 from __future__ import annotations
@@ -107,7 +108,8 @@ class ReaderMemory:
     """What the readers of a store may keep in memory together.
 
     Args:
-        footers_bytes: for parsed footers; None, or more than `FOOTERS_MAX_BYTES`: that many. Decoded row groups get an eighth of it.
+        footers_bytes: for parsed footers; None, or more than `FOOTERS_MAX_BYTES`: that many. Decoded row
+            groups get an eighth of it.
     """
 
     def __init__(self, footers_bytes: int | None = None) -> None:
@@ -155,7 +157,8 @@ class ArchiveReader:
         self._disk = disk
         self._generation = Generation()
         self._time_bounds: tuple[Manifest | None, _TimeBounds] = None, {}
-        # By name, the files at home as the present manifest lists them; an earlier view may list such a file as a local one.
+        # By name, the files at home as the present manifest lists them; an earlier view may list such a file
+        # as a local one.
         self._at_home: dict[str, ArchiveFile] = {}
         self._used: collections.deque[str] = collections.deque(maxlen=USES_MAX)
         memory = memory or ReaderMemory()
@@ -241,7 +244,8 @@ class ArchiveReader:
             now = self._at_home.get(listed.name, listed)
             if now.at_home:
                 raise FileAwayError(
-                    f"partition {self.partition}: the archive's file {listed.name} is in remote storage: try again",
+                    f"partition {self.partition}: the archive's file {listed.name} is in remote storage: try "
+                    "again",
                     now,
                 ) from error
             raise self.damaged(listed, "it is missing") from error
@@ -328,7 +332,10 @@ class ArchiveReader:
             raise self._failed(file.listed, error, str(error)) from error
 
     def read(self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool) -> DecodedGroup:
-        """Return a row group with at least the named columns; `keeps` it decoded, whatever its size. Raises ArchiveDamagedError."""
+        """Return a row group with at least the named columns; `keeps` it decoded, whatever its size.
+
+        Raises ArchiveDamagedError.
+        """
         listed = groups.file.listed
         key = part_name(listed.name, group)
         decoded = self._decoded.get(key) or DecodedGroup(int(groups.index.rows[group]))

@@ -1,11 +1,12 @@
 """Rewrites an archive file without the data of erased accounts.
 
-An erased event keeps its row, with metric, account number, times, value, operation and offset, so totals from raw events stay
-exact. The row loses its id, its properties and the account name. A dimension value that the metric doesn't declare becomes
-`ERASED_TEXT`. A string value is replaced by its hash, which still allows the union of the sets of joined accounts.
+An erased event keeps its row, with metric, account number, times, value, operation and offset, so totals from
+raw events stay exact. The row loses its id, its properties and the account name. A dimension value that the
+metric doesn't declare becomes `ERASED_TEXT`. A string value is replaced by its hash, which still allows the
+union of the sets of joined accounts.
 
-Parquet stores a column's strings in dictionaries, which may contain entries for rows that were dropped or cut off. The owners of
-such entries are unknown, so a file that contains any is rewritten too.
+Parquet stores a column's strings in dictionaries, which may contain entries for rows that were dropped or cut
+off. The owners of such entries are unknown, so a file that contains any is rewritten too.
 """
 
 from __future__ import annotations
@@ -84,7 +85,10 @@ class Blanking(NamedTuple):
         return table
 
     def _declared_only(self, uids: npt.NDArray[np.uint64], sets: pa.Array) -> pa.Array:
-        """Return the dimensions of erased rows, given their metrics. Python runs once for each different set."""
+        """Return the dimensions of erased rows, given their metrics.
+
+        Python runs once for each different set.
+        """
         encoded = sets.dictionary_encode()
         places = encoded.indices.fill_null(-1).to_numpy().astype(np.int64)
         pairs, pair_of = np.unique(

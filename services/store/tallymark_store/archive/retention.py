@@ -1,15 +1,17 @@
 """Retention of raw events: finds the expired events, and rewrites a file without them.
 
-A metric's schema sets how many days its raw events are kept (`retain_raw_days`). An event is dropped once both its event time and
-its append time are before the metric's cutoff. The cutoff advances in steps of a day or of an eighth of the retention time, so a
-file is rewritten only a few times in total, not daily. The horizon of the setting `retain_months` is a cutoff, too.
+A metric's schema sets how many days its raw events are kept (`retain_raw_days`). An event is dropped once
+both its event time and its append time are before the metric's cutoff. The cutoff advances in steps of a day
+or of an eighth of the retention time, so a file is rewritten only a few times in total, not daily. The
+horizon of the setting `retain_months` is a cutoff, too.
 
-The current time is the partition's log time, or this node's clock if that is earlier, so a leader whose clock ran ahead can't
-make other nodes drop events early. All replicas drop the same events in the same order, each at its own pace. Until then a
-replica answers exactly; afterwards it refuses queries that need a dropped event.
+The current time is the partition's log time, or this node's clock if that is earlier, so a leader whose clock
+ran ahead can't make other nodes drop events early. All replicas drop the same events in the same order, each
+at its own pace. Until then a replica answers exactly; afterwards it refuses queries that need a dropped
+event.
 
-After a file is scanned, the manifest records for each metric when the next scan is due (`ArchiveFile.due`). Retention doesn't
-open the file before then, regardless of rule changes and restarts.
+After a file is scanned, the manifest records for each metric when the next scan is due (`ArchiveFile.due`).
+Retention doesn't open the file before then, regardless of rule changes and restarts.
 
 The manifest permanently records the number and times of dropped events for each metric.
 """

@@ -64,7 +64,10 @@ class RetentionPlan:
             self._clean.add(file.name)
 
     def found_due(self, file: ArchiveFile, due: retention.Due) -> None:
-        """Note when to look into a file again. A restart before the next manifest only costs one more look."""
+        """Note when to look into a file again.
+
+        A restart before the next manifest only costs one more look.
+        """
         self._due[file.name] = due
 
     def with_due(self, files: Sequence[ArchiveFile]) -> tuple[ArchiveFile, ...]:

@@ -1,10 +1,11 @@
 """Caches that share one budget, so that memory use is bounded however many archives a store reads.
 
-Each reader has its own `SharedCache`, keyed by file or by part of a file. When the budget for all caches of a kind is exhausted,
-the least recently used entry of any of them is evicted. Code that is using the entry keeps its reference; a later reader
-recreates it.
+Each reader has its own `SharedCache`, keyed by file or by part of a file. When the budget for all caches of a
+kind is exhausted, the least recently used entry of any of them is evicted. Code that is using the entry keeps
+its reference; a later reader recreates it.
 
-When the last reference to a cache is dropped, its entries are freed immediately. The budget notices this later.
+When the last reference to a cache is dropped, its entries are freed immediately. The budget notices this
+later.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ def part_name(file: str, number: int) -> str:
 
 
 class CacheBudget:
-    """How much the caches of one kind may hold together, and the order in which entries were used. For any thread.
+    """How much the caches of one kind may hold together, and the order in which entries were used.
+
+    For any thread.
 
     Attributes:
         size_max: of all entries together; the last used entry stays, whatever its size.

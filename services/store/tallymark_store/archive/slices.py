@@ -1,7 +1,8 @@
 """Chooses the log records for the next archive file (a slice), and writes that file.
 
-The event loop selects and pins a slice's records, which is quick. A thread decodes, sorts and writes them, in the native core and
-in Arrow, which both release the GIL. A slice has limits on events, bytes and records, which also bound its memory use.
+The event loop selects and pins a slice's records, which is quick. A thread decodes, sorts and writes them, in
+the native core and in Arrow, which both release the GIL. A slice has limits on events, bytes and records,
+which also bound its memory use.
 """
 
 from __future__ import annotations

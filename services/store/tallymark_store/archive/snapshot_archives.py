@@ -1,7 +1,8 @@
 """The archive's part in snapshots and backups: pins files while they are read, and adopts the files that arrive with a snapshot.
 
-A replica that installs a snapshot also receives the archive below the snapshot's offset. Until that archive is active, nothing
-else is archived for the partition. `incoming_archive` describes the steps on disk, and what a crash leaves behind at each.
+A replica that installs a snapshot also receives the archive below the snapshot's offset. Until that archive
+is active, nothing else is archived for the partition. `incoming_archive` describes the steps on disk, and
+what a crash leaves behind at each.
 """
 
 from __future__ import annotations
@@ -141,8 +142,10 @@ class SnapshotArchives:
         if made.gaps:
             ranges = ", ".join(f"{start} up to {end}" for start, end in made.gaps)
             self._report(
-                f"partition {number}: the archive that came with the snapshot of offset {offset} begins at offset "
-                f"{manifest.start_offset}; this replica keeps its own earlier files, and neither archive has offsets {ranges}"
+                f"partition {number}: the archive that came with the snapshot of offset {offset} begins at "
+                "offset "
+                f"{manifest.start_offset}; this replica keeps its own earlier files, and neither archive has "
+                f"offsets {ranges}"
             )
 
     async def receive_none(self, number: int, offset: int) -> None:

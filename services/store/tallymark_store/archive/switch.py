@@ -1,4 +1,7 @@
-"""Tracks whether a store archives. A store with archiving disabled enables it at runtime for its first erasure (ADR 29)."""
+"""Tracks whether a store archives.
+
+A store with archiving disabled enables it at runtime for its first erasure (ADR 29).
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,14 @@ if TYPE_CHECKING:
 
 
 class Archiving:
-    """What the parts of a store know of its archive. `checkpoints.erasure_purge` alone changes it, and only turns things on.
+    """What the parts of a store know of its archive.
+
+    `checkpoints.erasure_purge` alone changes it, and only turns things on.
 
     Attributes:
         archiver: None while there is no archive.
-        drops_log: whether the log is dropped below the checkpoints, as far as the archive has its events, if there is one.
+        drops_log: whether the log is dropped below the checkpoints, as far as the archive has its events, if
+            there is one.
         has_erasure: whether an erasure requires the archive, of this store and of all others.
     """
 

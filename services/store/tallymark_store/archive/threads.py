@@ -38,6 +38,9 @@ class Threads:
         self._is_closing = True
 
     def check(self) -> None:
-        """Raise StoreClosingError if the store closes. Long functions call this between two pieces of work."""
+        """Raise StoreClosingError if the store closes.
+
+        Long functions call this between two pieces of work.
+        """
         if self._is_closing:
             raise StoreClosingError("the store is shutting down")

@@ -24,7 +24,10 @@ async def with_accounts(
     accounts: Sequence[int],
     rows_of: Callable[[int], Awaitable[list[Row]]],
 ) -> list[Row]:
-    """Return the rows of a list, a ranking or a sum of amounts over time. `others` are those without some accounts, which ascend."""
+    """Return the rows of a list, a ranking or a sum of amounts over time.
+
+    `others` are those without some accounts, which ascend.
+    """
     if call.after is not None:
         end = others[-1].account_id if others else limits.ACCOUNT_ID_MAX
         accounts = [account for account in accounts if call.after < account <= end]

@@ -1,7 +1,7 @@
 """Stores the audit log entry of a subscription, a cap or a billing day with the change, and recognises the call's retries (ADR 45).
 
-The entry is an event, in the record before the change. A log that has the change therefore has the entry. The entry's id is made of
-the call's order, so every later leader can tell that the call was carried out.
+The entry is an event, in the record before the change. A log that has the change therefore has the entry. The
+entry's id is made of the call's order, so every later leader can tell that the call was carried out.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ class AuditedChanges:
         self._own = OwnEvents(store, rng)
 
     async def open(self, partition: Partition, entry: AuditEntry | None) -> AuditEntry | None:
-        """Have a partition know the metric of the entries. Return the entry; None where the coordinator lacks that metric.
+        """Have a partition know the metric of the entries.
+
+        Return the entry; None where the coordinator lacks that metric.
 
         Raises:
             UnavailableError, BackpressureError: as for an append.
@@ -70,7 +72,10 @@ class AuditedChanges:
         return entry
 
     def is_made(self, partition: Partition, entry: AuditEntry | None) -> bool:
-        """Return whether an earlier attempt at a call has made its change. A leader may have failed between the two records."""
+        """Return whether an earlier attempt at a call has made its change.
+
+        A leader may have failed between the two records.
+        """
         offset, wal = entry_offset(partition, entry), self._store.wal
         if entry is None or not 0 <= offset < partition.log_end - 1:
             return False
@@ -87,7 +92,9 @@ class AuditedChanges:
         now_ns: int,
         at_ns: int = 0,
     ) -> None:
-        """Write a change that was decided at `now_ns`, behind its entry. `at_ns` as in `append_ledger_change`.
+        """Write a change that was decided at `now_ns`, behind its entry.
+
+        `at_ns` as in `append_ledger_change`.
 
         Raises:
             InvalidRequestError: the account is new, and the store's memory is nearly full.

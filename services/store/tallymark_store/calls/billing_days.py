@@ -40,7 +40,10 @@ def checked_billing(
     now_ns: int,
     sealing_ns: int,
 ) -> SetBilling | None:
-    """Return `billing_change`. Raises InvalidRequestError also where the billing day would move a closed or a sealed line."""
+    """Return `billing_change`.
+
+    Raises InvalidRequestError also where the billing day would move a closed or a sealed line.
+    """
     set_ns = _set_ns(partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns)
     change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
     if change is not None:

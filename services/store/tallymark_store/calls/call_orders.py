@@ -17,7 +17,8 @@ class LatestCalls:
 
     def __init__(self, most: int = _REMEMBERED_MAX) -> None:
         self._most = most
-        # By the hash of a client and a subject: the sequence of its latest call, and the log's end when that call came.
+        # By the hash of a client and a subject: the sequence of its latest call, and the log's end when that
+        # call came.
         self._latest: OrderedDict[int, tuple[int, int]] = OrderedDict()
 
     def note(self, order: CallOrder, subject: Hashable, log_end: int) -> tuple[int, int]:
@@ -33,10 +34,13 @@ class LatestCalls:
         return latest
 
     def change(self, order: CallOrder, subject: Hashable, what: str, write: Callable[[], bool]) -> bool:
-        """Make an idempotent change. Return whether this attempt at the call, or an earlier one, has changed something.
+        """Make an idempotent change.
+
+        Return whether this attempt at the call, or an earlier one, has changed something.
 
         Raises:
-            UnavailableError: with the code CHANGED, a later call of the client has changed the subject, which `what` names.
+            UnavailableError: with the code CHANGED, a later call of the client has changed the subject, which
+                `what` names.
         """
         if self.note(order, subject, 0)[0] > order.sequence:
             raise changed(what, "was changed by a later call of this client")

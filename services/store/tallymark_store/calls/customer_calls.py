@@ -37,7 +37,8 @@ class CustomerCalls:
     def admit(self, account: int, now_ns: int, *, removes: bool = False) -> Customer:
         """Count a call. Raises BackpressureError, which isn't retriable: the wait outlasts any call.
 
-        A removal is never refused, or a cap could block the account for an hour. It writes only if a cap was set.
+        A removal is never refused, or a cap could block the account for an hour. It writes only if a cap was
+        set.
         """
         customers = self._customers
         while customers and next(iter(customers.values())).end_ns + _HOUR_NS <= now_ns:

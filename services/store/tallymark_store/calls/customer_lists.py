@@ -90,7 +90,10 @@ class CustomerLists:
             await asyncio.sleep(0)
 
     def _now_ns(self, partition: Partition, epoch: int) -> int:
-        """Return the present by the log's time. Raises UnavailableError once the leadership of an epoch has ended."""
+        """Return the present by the log's time.
+
+        Raises UnavailableError once the leadership of an epoch has ended.
+        """
         if self._store.serving(partition.partition) is not partition or partition.epoch != epoch:
             raise UnavailableError(
                 f"partition {partition.partition} is not led by this store any more",

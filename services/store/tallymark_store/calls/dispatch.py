@@ -170,7 +170,8 @@ class Calls:
             first = partition.judged.schemas.offsets_of(partition.judged.schemas.slot_of_uid(record.uid))[0]
             found = self._sources.item(sources_key(call.code))
             if call.source and found is not None and found.mod_revision == call.source:
-                # No event is judged between that look and this one. Whoever leads the partition next knows the source, too.
+                # No event is judged between that look and this one. Whoever leads the partition next knows
+                # the source, too.
                 source = partition.log_end
         await store.wait_committed(partition, partition.log_end, generation)
         return SourcesKnown(store.catalog.revision, first, source)

@@ -25,7 +25,10 @@ _RECOUNT_NS: Final = 300 * SECOND_NS  # left for the recount of a month, before 
 def may_have_usage(
     partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int
 ) -> bool:
-    """Return whether the log may have an event of an account that is timed at an instant or later. Raises DamagedError."""
+    """Return whether the log may have an event of an account that is timed at an instant or later.
+
+    Raises DamagedError.
+    """
     fold, ahead_ns = partition.fold, limits.TIME_FUTURE_NS_MAX
     if partition.judged.schemas.count > fold.schemas.count:
         return True
@@ -52,7 +55,10 @@ def may_have_usage(
 
 
 def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing_ns: int) -> int:
-    """Return the end of an account's last sealed period with usage that ends after an instant; 0 for none. Raises DamagedError."""
+    """Return the end of an account's last sealed period with usage that ends after an instant; 0 for none.
+
+    Raises DamagedError.
+    """
     fold, found = partition.fold, 0
     for slot in filter(fold.schemas.counts_months, range(fold.schemas.count)):
         record, time_ns = fold.schemas.record(slot), max(from_ns, 0)

@@ -124,7 +124,8 @@ class EntitlementCalls:
         Raises:
             NotFoundError: there is no such feature or metric.
             InvalidRequestError: the call can't be carried out; the message says why.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an older release.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an
+                older release.
         """
         store, number = self._store, call.partition
         partition = store.serving(number)
@@ -155,7 +156,10 @@ class EntitlementCalls:
         return found
 
     def ended_shares(self, call: StoreShares) -> SharesEnded:
-        """Say which shares have ended. The answer waits for no commit, because a share may always end early."""
+        """Say which shares have ended.
+
+        The answer waits for no commit, because a share may always end early.
+        """
         partition = self._store.serving(call.partition)
         judged = partition.judged
         ended = {at for at, one in enumerate(call.shares) if judged.erased.offset_of(one.account_id) >= 0}
@@ -379,6 +383,7 @@ class EntitlementCalls:
             place = partition.judged.ledger.place_of(uid)
         if place < 0:
             raise UnavailableError(
-                "features require all stores in the cluster to run a release that supports them: finish the upgrade"
+                "features require all stores in the cluster to run a release that supports them: finish the "
+                "upgrade"
             )
         return place

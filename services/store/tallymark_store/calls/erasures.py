@@ -56,7 +56,8 @@ class ErasureCalls:
         self._requested = requested
         self._purger = purger
         self._partition_count = partition_count
-        # By partition: the epoch of a leadership here, and how many of the requested erasures it has seen committed.
+        # By partition: the epoch of a leadership here, and how many of the requested erasures it has seen
+        # committed.
         self._logged: dict[int, tuple[int, int]] = {}
 
     async def answer(self, call: StoreErasureCall) -> AccountsResult | LeftResult:
@@ -87,13 +88,17 @@ class ErasureCalls:
         return AccountsResult([AccountInfo(account, "")])
 
     def _leading(self, number: int) -> Partition:
-        """Return a partition that is led here, and whose log may have erasures. Raises as `Appends.leading`."""
+        """Return a partition that is led here, and whose log may have erasures.
+
+        Raises as `Appends.leading`.
+        """
         partition = self._store.appends.leading(number)
         if partition.judged.rules.version < ERASURES:
             self._store.raise_rules(partition)
         if partition.judged.rules.version < ERASURES:
             raise UnavailableError(
-                "erasing accounts requires all stores in the cluster to run a release that supports erasures: finish the upgrade"
+                "erasing accounts requires all stores in the cluster to run a release that supports "
+                "erasures: finish the upgrade"
             )
         return partition
 
@@ -113,7 +118,10 @@ class ErasureCalls:
                 await advance(self._catalog.coordinator, account, is_logged=True)
 
     async def log_due(self) -> None:
-        """Log the erasures that the partitions lack which are led here. A partition that fails waits for the next call."""
+        """Log the erasures that the partitions lack which are led here.
+
+        A partition that fails waits for the next call.
+        """
         for number, accounts in sorted(self._requested.items()):
             partition = self._store.partitions.get(number)
             if partition is None or not partition.epoch:

@@ -1,7 +1,7 @@
 """Narrows a query for events by id to the offsets at which those events can be.
 
-A leader remembers the id of every event from some offset on. A remembered id therefore requires reading one record, and any other
-id requires scanning only the events below that offset.
+A leader remembers the id of every event from some offset on. A remembered id therefore requires reading one
+record, and any other id requires scanning only the events below that offset.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Handles calls about account names at the leader of the partition that owns the names.
 
-An account number is returned only after the record that registered its name is committed, because a client caches the number and
-sends events under it indefinitely.
+An account number is returned only after the record that registered its name is committed, because a client
+caches the number and sends events under it indefinitely.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class NameCalls:
 
         Raises:
             InvalidRequestError: a text can't be a name, or has another home.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster doesn't know names yet.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster doesn't know
+                names yet.
             BackpressureError: the log has no room.
         """
         if len(call.names) > limits.ACCOUNT_NAMES_CALL_MAX:
@@ -146,7 +147,8 @@ class NameCalls:
             self._store.raise_rules(partition)
         if partition.judged.rules.version < NAMES:
             raise UnavailableError(
-                "account names require all stores in the cluster to run a release that supports them: finish the upgrade"
+                "account names require all stores in the cluster to run a release that supports them: finish "
+                "the upgrade"
             )
 
     def _check_leads(self, number: int, generation: int) -> None:

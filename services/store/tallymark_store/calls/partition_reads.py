@@ -289,7 +289,10 @@ class PartitionReads:
     async def run_on_all_accounts(
         self, partition: Partition, begin: Callable[[IntArray], AllAccountsRead[Answer]], fold_s: float | None
     ) -> Answer:
-        """Run a read of all accounts. A thread looks at their cells, while the fold waits; `fold_s` is that of `Folding.held`."""
+        """Run a read of all accounts.
+
+        A thread looks at their cells, while the fold waits; `fold_s` is that of `Folding.held`.
+        """
         lacking = NO_DAYS
         async with self._store.folding.held(partition, fold_s=fold_s) as run:
             while True:

@@ -119,7 +119,8 @@ class ReadCalls:
             except InvalidRequestError as error:
                 if error.code == ErrorCode.TOO_LARGE:
                     raise
-                # The call may name a dimension's value that was declared a moment ago at another node: try again, once.
+                # The call may name a dimension's value that was declared a moment ago at another node: try
+                # again, once.
                 await self._catalog.catch_up()
                 await store.wait_committed(partition, partition.log_end, generation)
                 await store.wait_applied(partition)

@@ -1,7 +1,7 @@
 """Handles calls about retention at the partition's leader (ADR 52).
 
-A gateway decides for the whole cluster (`tallymark_ingest.retention`). The leader reports what its partition still needs, and
-checks that again, with its own settings and clock, before it writes a record.
+A gateway decides for the whole cluster (`tallymark_ingest.retention`). The leader reports what its partition
+still needs, and checks that again, with its own settings and clock, before it writes a record.
 """
 
 from __future__ import annotations
@@ -154,7 +154,8 @@ def _holds_of(partition: Partition) -> Iterator[Hold]:
         month = month_name(month_number(oldest.change.end_ns - 1))
         yield Hold(
             oldest.change.start_ns,
-            f"the adjustment {oldest.id} of {month} is open: close the next bill, or run `tallymark bills settle`",
+            f"the adjustment {oldest.id} of {month} is open: close the next bill, or run `tallymark bills "
+            "settle`",
         )
     marks = fold.bills.marks
     due = [

@@ -16,7 +16,10 @@ from tallymark_store.wal.pages import PageCheck
 
 
 def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, check: PageCheck) -> None:
-    """Pass a read's spilled cells to a check, and raise what the check raises. A read that makes no sense has no cells."""
+    """Pass a read's spilled cells to a check, and raise what the check raises.
+
+    A read that makes no sense has no cells.
+    """
     schemas, state, account = fold.schemas, fold.state, call.account_id
     slot = schemas.slot_of(call.metric_code)
     if slot < 0 or account is None or not 0 <= account <= limits.ACCOUNT_ID_MAX:

@@ -143,7 +143,8 @@ class StatusCalls:
             start = partition.index.log_start
             if start > 0:
                 raise UnavailableError(
-                    f"partition {call.partition} cannot be recounted: its log begins at offset {start}, and earlier "
+                    f"partition {call.partition} cannot be recounted: its log begins at offset {start}, and "
+                    "earlier "
                     f"data exists only in checkpoints",
                     retriable=False,
                 )

@@ -69,7 +69,10 @@ _STEP_S: Final = 0.5  # after which a step of a migration answers
 
 
 class SubscriptionCalls:
-    """Answers calls about subscriptions as of the log's end. `changes` writes them; the other arguments are those of `EntitlementCalls`."""
+    """Answers calls about subscriptions as of the log's end.
+
+    `changes` writes them; the other arguments are those of `EntitlementCalls`.
+    """
 
     def __init__(
         self,

@@ -1,9 +1,9 @@
 """Checks the thresholds of metrics over time at the leader, because their totals grow without new events.
 
-The leader computes the totals of all accounts when amounts change, when a billing period begins, or when the previous check
-predicted that a threshold is due. It writes the totals that reached thresholds to the log, and the fold raises the alerts. The fold
-tracks which thresholds have fired. A new leader, which knows nothing of earlier checks, can therefore write the same totals again
-without causing a duplicate alert.
+The leader computes the totals of all accounts when amounts change, when a billing period begins, or when the
+previous check predicted that a threshold is due. It writes the totals that reached thresholds to the log, and
+the fold raises the alerts. The fold tracks which thresholds have fired. A new leader, which knows nothing of
+earlier checks, can therefore write the same totals again without causing a duplicate alert.
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ class ThresholdWatch:
             await asyncio.sleep(max(POLL_S, _REST * (loop.time() - began_s)))
 
     async def check(self) -> int:
-        """Write the totals that have reached thresholds. Return when time alone may bring another total to one."""
+        """Write the totals that have reached thresholds.
+
+        Return when time alone may bring another total to one.
+        """
         async with self._checking:
             before, self._known = self._known, {}
             for number, partition in sorted(self._store.partitions.items()):
@@ -159,7 +162,10 @@ class ThresholdWatch:
     async def _check_own_months(
         self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
     ) -> None:
-        """Write the totals that have reached thresholds in the own months of accounts, each read by itself. Raises TallymarkError."""
+        """Write the totals that have reached thresholds in the own months of accounts, each read by itself.
+
+        Raises TallymarkError.
+        """
         self._store.appends.leading(partition.partition)
         now_ns, epoch = self._reads.now_ns(partition), partition.epoch
         known.own_next_ns = TIME_END_NS

@@ -1,7 +1,7 @@
 """Voids stored events whose callers were given a refusal. The partition's leader handles these calls.
 
-The caller's client resends the chunk, which proves that the events are its own. The client does so only after the chunk is too old
-to be stored, so the partition either has the chunk already or will never store it.
+The caller's client resends the chunk, which proves that the events are its own. The client does so only after
+the chunk is too old to be stored, so the partition either has the chunk already or will never store it.
 """
 
 from __future__ import annotations
@@ -62,7 +62,8 @@ class WithdrawalCalls:
         """Void the events of a chunk that are stored.
 
         Raises:
-            UnavailableError: this store doesn't lead the partition, or the chunk may still be stored; call again.
+            UnavailableError: this store doesn't lead the partition, or the chunk may still be stored; call
+                again.
             InvalidRequestError: the log has the events no more.
             RemoteProtocolError: the payload is malformed.
         """
@@ -147,7 +148,10 @@ class WithdrawalCalls:
         return copies, sorted(missing), is_needed
 
     def _record(self, partition: Partition, offset: int) -> _Record:
-        """Return the record that has an offset. Raises InvalidRequestError where the log has dropped the record."""
+        """Return the record that has an offset.
+
+        Raises InvalidRequestError where the log has dropped the record.
+        """
         found = self._store.wal.read(partition.partition, offset)
         if found is None:
             raise InvalidRequestError("the log has dropped the events: void them")

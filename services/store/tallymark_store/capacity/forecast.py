@@ -1,7 +1,8 @@
 """Derives the lasting growth of a size from its daily samples. Pure.
 
-Two patterns are no growth. A **step**, such as one import, happens once. A **sawtooth** rises through each month, and falls when the
-month's state leaves memory. Medians ignore a step, and comparing each month with the one before ignores a sawtooth.
+Two patterns are no growth. A **step**, such as one import, happens once. A **sawtooth** rises through each
+month, and falls when the month's state leaves memory. Medians ignore a step, and comparing each month with
+the one before ignores a sawtooth.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Counts the memory of a store's state, by kind. All state that grows has a line here.
 
-A count takes time for each partition and file, but none for each account: arrays have their sizes, and Python objects are estimated
-from their number. The estimates are bytes of the process's memory, with the allocator's overhead.
+A count takes time for each partition and file, but none for each account: arrays have their sizes, and Python
+objects are estimated from their number. The estimates are bytes of the process's memory, with the allocator's
+overhead.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class MemoryUse(NamedTuple):
 
     @property
     def unshared_bytes(self) -> int:
-        """The memory that belongs to no share. Sets and the indexes of files count towards the shares of cells and ids."""
+        """The memory that belongs to no share.
+
+        Sets and the indexes of files count towards the shares of cells and ids.
+        """
         in_shares = (*SPILLABLE, "sets", "file_indexes")
         return sum(size for kind, size in self.kinds.items() if kind not in in_shares)
 

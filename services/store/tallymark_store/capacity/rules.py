@@ -7,10 +7,10 @@ Only unspillable state counts, because everything else gives way to it. By its s
     100 %    also new values of sets, if the sets take a tenth of the limit
     120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
-Earlier releases counted only sets and dimension values against `memory_bytes`, so their stores may have much more state than that.
-Until a store's state has once been below 80 % of the setting, its limit is therefore the machine's memory, and the setting limits
-only these two kinds. Sets rise and fall with the month, so in a store that began with data they count only after a whole month
-below 80 %.
+Earlier releases counted only sets and dimension values against `memory_bytes`, so their stores may have much
+more state than that. Until a store's state has once been below 80 % of the setting, its limit is therefore
+the machine's memory, and the setting limits only these two kinds. Sets rise and fall with the month, so in a
+store that began with data they count only after a whole month below 80 %.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ WARNING_SHARE: Final = 0.8
 REFUSAL_SHARE: Final = 0.9
 WARNING_DAYS: Final = 30
 SETS_DAYS: Final = 35  # that include the end of a month
-# As a last resort, existing accounts are refused what fills the memory without a new dimension value: the refusal, the kind of
-# state that it limits, and the share at which it begins.
+# As a last resort, existing accounts are refused what fills the memory without a new dimension value: the
+# refusal, the kind of state that it limits, and the share at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
 _KIND_SHARE: Final = 0.1  # a smaller kind of state isn't worth such a refusal
 _EASED: Final = 0.95  # of each share: a refusal ends below this, so that it doesn't come and go
@@ -87,7 +87,10 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
 def warnings_of(
     capacity: Capacity, limits: Limits, refused: Refused, damage: Sequence[str] = ()
 ) -> dict[str, str]:
-    """Return a sentence for each of the CAUSES that needs an operator. `damage` has a sentence for each damaged file."""
+    """Return a sentence for each of the CAUSES that needs an operator.
+
+    `damage` has a sentence for each damaged file.
+    """
     memory, disk, warnings = capacity.memory, capacity.disk, {}
     used = f"state that can't spill takes {_size(memory.used_bytes)} of {_size(memory.limit_bytes)}"
     mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"
@@ -102,12 +105,14 @@ def warnings_of(
         warnings["memory_growth"] = f"memory {_forecast(memory)}, {mostly}; {_MORE_MEMORY}"
     if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_SHARE * limits.setting:
         warnings["memory_setting"] = (
-            f"memory_bytes allows {_size(limits.setting)}, but state that can't spill takes {_size(memory.used_bytes)} "
+            f"memory_bytes allows {_size(limits.setting)}, but state that can't spill takes "
+            f"{_size(memory.used_bytes)} "
             f"already, so the setting isn't enforced; raise it to at least {_size(2 * memory.used_bytes)}"
         )
     if capacity.machine_bytes and capacity.process_bytes >= WARNING_SHARE * capacity.machine_bytes:
         warnings["process_memory"] = (
-            f"the process uses {_size(capacity.process_bytes)} of the {_size(capacity.machine_bytes)} of its machine or "
+            f"the process uses {_size(capacity.process_bytes)} of the {_size(capacity.machine_bytes)} of its "
+            "machine or "
             "container; add memory, or lower memory_bytes and restart the store"
         )
     if _is_high(disk):

@@ -1,6 +1,7 @@
 """A store's daily samples of its memory and disk, and the file that keeps them over restarts.
 
-The file belongs to the machine, and not to the data: no backup or snapshot has it. Without it, a forecast takes some days again.
+The file belongs to the machine, and not to the data: no backup or snapshot has it. Without it, a forecast
+takes some days again.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class Samples(msgspec.Struct, frozen=True):
         return not self.days or self.days[-1].time_ns // DAY_NS != now_ns // DAY_NS
 
     def plus(self, sample: Sample) -> Samples:
-        """Return these samples with a new one. Samples of later days, which a wrong clock has dated, are dropped."""
+        """Return these samples with a new one.
+
+        Samples of later days, which a wrong clock has dated, are dropped.
+        """
         earlier = [one for one in self.days if one.time_ns // DAY_NS < sample.time_ns // DAY_NS]
         return msgspec.structs.replace(self, days=(*earlier, sample)[-_SAMPLES_MAX:])
 

@@ -211,7 +211,10 @@ class CapacityWatch:
             await self.check()
 
     async def measured(self) -> Capacity:
-        """Return `capacity` after a new measurement. A disk that doesn't answer soon keeps its last figures."""
+        """Return `capacity` after a new measurement.
+
+        A disk that doesn't answer soon keeps its last figures.
+        """
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.ensure_future(self._measure_disk())
         with contextlib.suppress(TimeoutError):

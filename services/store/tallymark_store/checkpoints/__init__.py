@@ -29,6 +29,8 @@ While the store is serving:
     file_verifier           verifies old files in the background
     log_recycler            drops the part of the log that checkpoints and archives cover
     erasure_purge           removes the data of erased accounts from the store's files
-    id_spiller              spills event ids (`id_budget`); `id_merger` merges their files, `id_damage` handles damaged files
-    spiller                 spills cells and alert records, by age and for memory (`spill_writer`); `spill_merger` merges their files
+    id_spiller              spills event ids (`id_budget`); `id_merger` merges their files, `id_damage`
+                            handles damaged files
+    spiller                 spills cells and alert records, by age and for memory (`spill_writer`);
+                            `spill_merger` merges their files
 """

@@ -10,13 +10,13 @@ A partition's folder holds::
     month-..., texts-...  month records, such as closed bills (`month_writer`)
     in-...                files of an incoming snapshot (`incoming_checkpoint`)
 
-A checkpoint's files are written and synced, and then the folder is synced. The manifest is written under a temporary name, synced
-and renamed, and the folder is synced again. Only then are files removed that the new manifest doesn't list. A crash at any step
-therefore leaves the old or the new manifest, with all of its files. In a running store, only `manifests.Manifests` publishes and
-removes files.
+A checkpoint's files are written and synced, and then the folder is synced. The manifest is written under a
+temporary name, synced and renamed, and the folder is synced again. Only then are files removed that the new
+manifest doesn't list. A crash at any step therefore leaves the old or the new manifest, with all of its
+files. In a running store, only `manifests.Manifests` publishes and removes files.
 
-The log may begin where a checkpoint ends, so the manifest also records what else is needed from the earlier log: the membership,
-and the epoch and time of the last record.
+The log may begin where a checkpoint ends, so the manifest also records what else is needed from the earlier
+log: the membership, and the epoch and time of the last record.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ MONTHS_FORMAT_VERSION = 5  # likewise, of a manifest with month files
 MONTH_FILES_MAX = 8_192  # of a partition, in a snapshot
 CELL_FILES_MAX = 8_192  # of a partition; more than twice the number of month keys
 ALERT_FILES_MAX = 2_048  # of a partition
-# Of each of both kinds, while a log's rules allow replicas of earlier releases, which refuse larger snapshots.
+# Of each of both kinds, while a log's rules allow replicas of earlier releases, which refuse larger
+# snapshots.
 EARLIER_FILES_MAX = 128
 # A checkpoint joins more files into one; where it has no room for that, it lists up to twice as many.
 ID_FILES_MAX = 32
@@ -226,7 +227,10 @@ def publish(disk: Disk, manifest: Manifest) -> None:
 
 
 def withdraw(disk: Disk) -> None:
-    """Remove the manifest, durably, so that the next start counts everything again from the log. Its files stay."""
+    """Remove the manifest, durably, so that the next start counts everything again from the log.
+
+    Its files stay.
+    """
     with contextlib.suppress(FileMissingError):
         disk.remove(_MANIFEST)
     disk.sync_dir()
@@ -249,8 +253,8 @@ def remove(disk: Disk, names: Iterable[str]) -> None:
 def discard(disk: Disk, *, keeps_incoming: bool = False, keeps_spilled: bool = False) -> None:
     """Remove the checkpoint and all other files, the manifest first.
 
-    A copy that has begun anew since may have files here, too: `keeps_incoming` leaves its snapshot that is coming in, and
-    `keeps_spilled` its files of cells and alerts.
+    A copy that has begun anew since may have files here, too: `keeps_incoming` leaves its snapshot that is
+    coming in, and `keeps_spilled` its files of cells and alerts.
     """
     kept = ((INCOMING,) if keeps_incoming else ()) + (SPILLED if keeps_spilled else ())
     remove(disk, [_MANIFEST, *(name for name in disk.list() if not name.startswith(kept))])

@@ -1,7 +1,7 @@
 """Collects the contents of a partition's checkpoint from the judge's state and the totals, at one offset.
 
-`fold.snapshots` defines what the totals consist of. Event ids are stored in separate files (`id_files`). `loader` loads the same
-contents back into a partition.
+`fold.snapshots` defines what the totals consist of. Event ids are stored in separate files (`id_files`).
+`loader` loads the same contents back into a partition.
 """
 
 from __future__ import annotations
@@ -61,8 +61,9 @@ def totals_parts(snapshot: Mapping[str, container.Section]) -> dict[str, contain
 def without_resident_ids(manifest: Manifest, spilled_end: int) -> Manifest | None:
     """Return which files a new checkpoint may list again, where the old one's files may have rotted.
 
-    These are the files of ids that memory lacks: the ids of events below `spilled_end`. Where memory has all ids, no
-    file is taken over, and the result is None. Of the manifest that is returned only the files of ids and the offset count.
+    These are the files of ids that memory lacks: the ids of events below `spilled_end`. Where memory has all
+    ids, no file is taken over, and the result is None. Of the manifest that is returned only the files of ids
+    and the offset count.
     """
     if spilled_end == 0:
         return None

@@ -1,7 +1,8 @@
 """Takes checkpoints when they are due, and drops the log below them.
 
-Due partitions (`schedule`) are checkpointed one at a time (`partition_checkpoint`). Afterwards the part of the log that no
-partition needs is dropped (`log_recycler`). Files of event ids are merged concurrently (`id_merger`).
+Due partitions (`schedule`) are checkpointed one at a time (`partition_checkpoint`). Afterwards the part of
+the log that no partition needs is dropped (`log_recycler`). Files of event ids are merged concurrently
+(`id_merger`).
 """
 
 from __future__ import annotations
@@ -45,12 +46,16 @@ class Checkpointer:
         manifests: publishes the checkpoints.
         pins: keep log and files from being removed.
         clock: for intervals.
-        interval_s: a partition's checkpoint is due so long after the last at the latest, if anything was folded since.
-        events_max: each partition has a checkpoint in turn for so many events of all partitions; see `schedule`.
+        interval_s: a partition's checkpoint is due so long after the last at the latest, if anything was
+            folded since.
+        events_max: each partition has a checkpoint in turn for so many events of all partitions; see
+            `schedule`.
         log_bytes_max: the size at which the log is full; None: as the disk allows.
         id_budget: how much memory event ids may take.
-        archiving: says whether the log is dropped: only as far as the archive has its events, if there is one.
-        expire: called before the log is dropped: removes the pins of readers that have asked for nothing in a while.
+        archiving: says whether the log is dropped: only as far as the archive has its events, if there is
+            one.
+        expire: called before the log is dropped: removes the pins of readers that have asked for nothing in a
+            while.
         offload: runs what waits for the disk.
 
     Attributes:
@@ -114,7 +119,10 @@ class Checkpointer:
         self._asked[number] = 0
 
     def note_shrunk(self, number: int) -> None:
-        """Make a partition's checkpoint due early, because its state has shrunk. Late events can cause that again and again."""
+        """Make a partition's checkpoint due early, because its state has shrunk.
+
+        Late events can cause that again and again.
+        """
         self._asked.setdefault(number, spacing_ns(self._interval_ns))
 
     def overdue_ns(self) -> int:
@@ -224,7 +232,8 @@ class Checkpointer:
 
         Raises:
             DiskError: the disk refuses; a partition whose checkpoint has failed keeps the old one.
-            Exception: anything else that went wrong with a partition. The other partitions have their checkpoints.
+            Exception: anything else that went wrong with a partition. The other partitions have their
+                checkpoints.
         """
         async with self._manifests.lock:
             began_ns = self._clock.monotonic_ns()
@@ -248,7 +257,8 @@ class Checkpointer:
                         raise
                     if failure is None or isinstance(failure, DiskError):  # a defect is told first
                         failure = error
-                    # The checkpoint is still due, though no event may come. The others may be what makes room for it.
+                    # The checkpoint is still due, though no event may come. The others may be what makes room
+                    # for it.
                     self._last[number] = (self._last[number][0], tried)
             # Also where checkpoints have failed: the merger reads old files, and finds rot in them.
             self.merger.wake()

@@ -8,9 +8,9 @@ Little-endian::
     16  header   MessagePack list of [name, dtype description or None, shape, length, CRC-32C]
         data     the parts, one after another, in the header's order
 
-A part with dtype None is a byte string. Reading verifies every checksum. Parts are read in pieces, so that each piece is still in
-the CPU cache when it is verified and copied. Reading a large array may be deferred (`StoredArray`); it is then read directly into
-its destination.
+A part with dtype None is a byte string. Reading verifies every checksum. Parts are read in pieces, so that
+each piece is still in the CPU cache when it is verified and copied. Reading a large array may be deferred
+(`StoredArray`); it is then read directly into its destination.
 """
 
 from __future__ import annotations
@@ -83,7 +83,10 @@ def _raw(part: Section) -> npt.NDArray[np.uint8]:
 
 
 def _checksum_of(raw: bytes | npt.NDArray[np.uint8]) -> int:
-    """Return the CRC-32C of bytes. It takes them in pieces, as the interpreter's lock is held for each call."""
+    """Return the CRC-32C of bytes.
+
+    It takes them in pieces, as the interpreter's lock is held for each call.
+    """
     crc = 0
     for start in range(0, len(raw), _PIECE_BYTES):
         crc = google_crc32c.extend(crc, raw[start : start + _PIECE_BYTES])
@@ -91,7 +94,10 @@ def _checksum_of(raw: bytes | npt.NDArray[np.uint8]) -> int:
 
 
 def encode(parts: dict[str, Section]) -> list[bytes | npt.NDArray[np.uint8]]:
-    """Return the file's content as buffers to be written in order. Small parts are joined; large contiguous arrays are not copied."""
+    """Return the file's content as buffers to be written in order.
+
+    Small parts are joined; large contiguous arrays are not copied.
+    """
     entries = []
     buffers: list[bytes | npt.NDArray[np.uint8]] = []
     for name, part in parts.items():

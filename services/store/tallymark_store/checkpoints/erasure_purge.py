@@ -1,12 +1,14 @@
 """Purges erased accounts from a store's files, and reports where their data still remains.
 
-Once an erasure's record is applied, the in-memory state is erased and no more data of the account is logged. Data remains in the
-log up to that record, in older checkpoints, and in the archive, whose files the archiver redacts. Log records are never modified.
-Instead, the log rolls over to a new segment, all partitions are archived and checkpointed, and the old segments are dropped.
+Once an erasure's record is applied, the in-memory state is erased and no more data of the account is logged.
+Data remains in the log up to that record, in older checkpoints, and in the archive, whose files the archiver
+redacts. Log records are never modified. Instead, the log rolls over to a new segment, all partitions are
+archived and checkpointed, and the old segments are dropped.
 
-For each erasure the store records a **mark**: the newest segment at the time when its replica had folded the erasure, or when it
-had no replica. Truncated records and records of discarded replicas are also in segments up to the mark. Marks are kept only in
-memory: after a restart the store purges its log again, so it relies on nothing that it did before a crash.
+For each erasure the store records a **mark**: the newest segment at the time when its replica had folded the
+erasure, or when it had no replica. Truncated records and records of discarded replicas are also in segments
+up to the mark. Marks are kept only in memory: after a restart the store purges its log again, so it relies on
+nothing that it did before a crash.
 """
 
 from __future__ import annotations
@@ -49,7 +51,8 @@ class Purger:
 
     Args:
         store: the driver.
-        requested: by partition, the accounts whose erasure the coordinator has, in the order in which they came.
+        requested: by partition, the accounts whose erasure the coordinator has, in the order in which they
+            came.
         archiving: has the archiver; a store without one gets one here.
         checkpointer: takes checkpoints, and drops the log.
         manifests: of the newest checkpoints.
@@ -208,7 +211,10 @@ class Purger:
         return bool(places)
 
     async def _leave_segment(self, segment: int) -> None:
-        """Have the log go on behind a segment, durably. A log without room stays, and a later purge tries again."""
+        """Have the log go on behind a segment, durably.
+
+        A log without room stays, and a later purge tries again.
+        """
         store = self._store
         if store.wal.segment <= segment:
             store.wal.leave_segment()

@@ -1,8 +1,8 @@
 """Verifies a store's immutable files in the background: month files, files of cells and alert records, and the archive.
 
-Nothing reads an old month for years, and a closed bill can't be computed again. Damage therefore has to be found while another
-replica or a backup still has the file. A pass begins soon after a start, and then once a week. It takes the files in random order,
-so that a store that restarts often still reaches all of them.
+Nothing reads an old month for years, and a closed bill can't be computed again. Damage therefore has to be
+found while another replica or a backup still has the file. A pass begins soon after a start, and then once a
+week. It takes the files in random order, so that a store that restarts often still reaches all of them.
 """
 
 from __future__ import annotations

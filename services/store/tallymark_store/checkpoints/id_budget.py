@@ -1,7 +1,8 @@
 """The memory budget for a store's event ids, and the choice of ids to spill.
 
-Pure. The budget covers all partitions: their tables, plus the memory overhead of spilled id files, which can't be freed. When the
-budget is exceeded, every partition frees the same fraction of its memory, until usage is down to four fifths of the budget.
+Pure. The budget covers all partitions: their tables, plus the memory overhead of spilled id files, which
+can't be freed. When the budget is exceeded, every partition frees the same fraction of its memory, until
+usage is down to four fifths of the budget.
 """
 
 from __future__ import annotations

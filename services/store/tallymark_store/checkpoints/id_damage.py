@@ -1,7 +1,7 @@
 """Handles a file of event ids that can't be opened or merged.
 
-A restart would need the file. If its ids are still in memory, the next checkpoint writes them to a new file. Otherwise the
-replica is damaged.
+A restart would need the file. If its ids are still in memory, the next checkpoint writes them to a new file.
+Otherwise the replica is damaged.
 """
 
 from __future__ import annotations
@@ -62,7 +62,8 @@ class IdDamage:
             except UnsoundError as unsound:
                 return unsound
             return None
-        # A file with a bad sector must not be read to be checked: it is mapped then, and the read would end the process.
+        # A file with a bad sector must not be read to be checked: it is mapped then, and the read would end
+        # the process.
         if error.name != name or not error.is_bad_sector:
             return None
         is_in_use = any(file.name == name for file in partition.judged.dedup.files)

@@ -1,6 +1,7 @@
 """Opens, counts and merges a checkpoint's files of remembered event ids.
 
-`partition.dedup.id_file` defines the file format. This module raises `CheckpointError` for a missing or damaged file.
+`partition.dedup.id_file` defines the file format. This module raises `CheckpointError` for a missing or
+damaged file.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ def read_ids(file: IdFile) -> npt.NDArray[Any]:
 
 
 def id_counts(disk: Disk, entries: Iterable[Entry]) -> list[int]:
-    """Return about how many ids each file holds, by its length. Raises CheckpointError where a file is missing."""
+    """Return about how many ids each file holds, by its length.
+
+    Raises CheckpointError where a file is missing.
+    """
     counts = []
     for name, _, _ in entries:
         file = open_file(disk, name)

@@ -1,8 +1,9 @@
 """Merges files of event ids, concurrently with the checkpoints that write and list them.
 
-A thread merges several adjacent files into one, in steps of limited size. Meanwhile checkpoints are taken, and snapshots are sent
-and installed. `Manifests.lock` is held only to create the output file, and to substitute it for the input files in the latest
-manifest, if that manifest still lists them. Until then the output file is pinned, because no manifest lists it.
+A thread merges several adjacent files into one, in steps of limited size. Meanwhile checkpoints are taken,
+and snapshots are sent and installed. `Manifests.lock` is held only to create the output file, and to
+substitute it for the input files in the latest manifest, if that manifest still lists them. Until then the
+output file is pinned, because no manifest lists it.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ _SMALL_IDS = 1 << 14  # a file with fewer ids counts as one with so many
 def plan_merge(counts: Sequence[int]) -> int:
     """Return the place of the first of four neighbouring files to make one; -1 where there are none.
 
-    None of the four is larger than the others together. So an id is written again only as often as the number of ids
-    grows fourfold, and the number of files grows with the logarithm of the number of ids.
+    None of the four is larger than the others together. So an id is written again only as often as the number
+    of ids grows fourfold, and the number of files grows with the logarithm of the number of ids.
 
     Args:
         counts: how many ids each file holds.
@@ -103,8 +104,8 @@ class IdMerger:
         self._offload = offload
         self._room = DiskReserve(store.wal.segment_bytes)
         self._wake = asyncio.Event()
-        # By partition: a manifest whose files could not be merged. The next try waits for the next manifest, and its
-        # publishing removes what this one has left.
+        # By partition: a manifest whose files could not be merged. The next try waits for the next manifest,
+        # and its publishing removes what this one has left.
         self._failed: dict[int, Manifest] = {}
 
     def wake(self) -> None:
@@ -147,7 +148,8 @@ class IdMerger:
                     return False
                 await self._offload(self._room.check, disk, plan.written_as, plan.bytes)
                 self._pins.pin(owner, number, [plan.written_as])
-                # Ids that have left the window as of the manifest, not as of now: a start must find the others.
+                # Ids that have left the window as of the manifest, not as of now: a start must find the
+                # others.
                 floor = plan.partition.dedup_floor(plan.last_append_ns)
                 merge, entry = await self._offload(_begin, disk, plan.inputs, floor, plan.written_as)
             while await self._offload(_step, disk, merge, plan.written_as):
@@ -159,8 +161,8 @@ class IdMerger:
                 await self._damage.look(plan.partition, disk, plan.inputs, error)
             raise
         except asyncio.CancelledError:
-            # The process ends, and a thread may still be in a step. If the descriptors were closed now, they might be those
-            # of another file by the time the thread writes.
+            # The process ends, and a thread may still be in a step. If the descriptors were closed now, they
+            # might be those of another file by the time the thread writes.
             merge = None
             raise
         finally:
@@ -201,7 +203,9 @@ class IdMerger:
         """Publish the newest manifest with the merged file, if it still lists the files that were merged."""
         partition, inputs = plan.partition, plan.inputs
         if not self._is_here(partition):
-            return  # the files of the copy in its place, also a manifest that may be on the disk, are not this copy's to settle
+            # the files of the copy in its place, also a manifest that may be on the disk, are not this copy's
+            # to settle
+            return
         await self._manifests.settle(partition)
         manifest = self._manifests.get(partition.partition)
         if not self._is_here(partition) or manifest is None:

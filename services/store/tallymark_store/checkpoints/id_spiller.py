@@ -1,6 +1,7 @@
 """Evicts event ids from memory when they exceed their budget, after a checkpoint has written them to files.
 
-The oldest ids are evicted, whole files at a time, and are looked up in the files from then on (`DedupIndex.spill`).
+The oldest ids are evicted, whole files at a time, and are looked up in the files from then on
+(`DedupIndex.spill`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Stages the files of an incoming snapshot, under temporary names in the partition's checkpoint folder.
 
-Files arrive in pieces, as `in-<index>`. When all files are present, synced and verified, `in-COMPLETE` is written: a container
-with the manifest to publish. From then on, startup can publish the snapshot (`finish`). Publishing renames the files to the names
-in the manifest, and writes the manifest::
+Files arrive in pieces, as `in-<index>`. When all files are present, synced and verified, `in-COMPLETE` is
+written: a container with the manifest to publish. From then on, startup can publish the snapshot (`finish`).
+Publishing renames the files to the names in the manifest, and writes the manifest::
 
     in-0 in-1 ...                         the next start removes them
     in-0 in-1 ... in-COMPLETE             the log is reset to begin at the snapshot, and synced
@@ -10,7 +10,8 @@ in the manifest, and writes the manifest::
     state-<X> ids-... in-COMPLETE MANIFEST
     state-<X> ids-... MANIFEST
 
-An offer comes from another store and isn't trusted: its file names may only express what a checkpoint's file names express.
+An offer comes from another store and isn't trusted: its file names may only express what a checkpoint's file
+names express.
 """
 
 from __future__ import annotations
@@ -123,7 +124,10 @@ def _check_numbers(offer: Offer) -> None:
 
 
 def measure(disk: Disk, name: str) -> tuple[int, int]:
-    """Return the length and the CRC-32C of a file, which is read whole. Raises CheckpointError where it is missing."""
+    """Return the length and the CRC-32C of a file, which is read whole.
+
+    Raises CheckpointError where it is missing.
+    """
     file = checkpoint.open_file(disk, name)
     try:
         size, crc = file.size(), 0
@@ -178,7 +182,10 @@ def complete(disk: Disk, manifest: checkpoint.Manifest, offer: Offer) -> None:
 
 
 def is_complete(disk: Disk, manifest: checkpoint.Manifest) -> bool:
-    """Return whether all files of a snapshot are still here, and noted as complete. Their bytes aren't read again."""
+    """Return whether all files of a snapshot are still here, and noted as complete.
+
+    Their bytes aren't read again.
+    """
     names = set(disk.list())
     return _COMPLETE in names and all(
         incoming_name(place) in names for place, _ in enumerate(checkpoint.files_of(manifest))

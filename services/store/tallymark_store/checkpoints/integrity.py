@@ -1,8 +1,8 @@
 """Verifies every byte of a checkpoint's files before they go to another store or a backup.
 
-The state file is read only at startup. Files of cells, alerts and event ids are read in place, and only the blocks that are
-needed are verified. Copying such a file could spread undetected corruption to every replica and backup. A store therefore
-verifies a checkpoint's files both before sending them and before adopting them.
+The state file is read only at startup. Files of cells, alerts and event ids are read in place, and only the
+blocks that are needed are verified. Copying such a file could spread undetected corruption to every replica
+and backup. A store therefore verifies a checkpoint's files both before sending them and before adopting them.
 """
 
 from __future__ import annotations

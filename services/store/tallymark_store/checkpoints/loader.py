@@ -35,8 +35,8 @@ def restore(
         disk: the partition's folder.
         manifest: of the checkpoint.
         salt: of the tables.
-        id_bytes: the newest event ids go into memory as far as they fit into so many bytes, and the others are looked up in
-            their files; None: all ids go into memory.
+        id_bytes: the newest event ids go into memory as far as they fit into so many bytes, and the others
+            are looked up in their files; None: all ids go into memory.
 
     Raises:
         CheckpointError: files are missing or damaged, or are of another partition or offset.
@@ -105,8 +105,8 @@ def _restore_ids(
         dedup.spill(id_files[resident - 1][2], open_ids(disk, id_files[:resident]))
     if not id_files:
         return
-    # The table gets its size at once, with room for the ids that the log has: to enlarge a full one takes longer than to
-    # fill it.
+    # The table gets its size at once, with room for the ids that the log has: to enlarge a full one takes
+    # longer than to fill it.
     _, start, end = id_files[-1]
     ahead = max(partition.index.log_end - manifest.offset, 0) * min(counts[-1] / (end - start), 1.0)
     dedup.reserve(sum(counts[resident:]) + int(ahead))

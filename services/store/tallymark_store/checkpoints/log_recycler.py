@@ -1,9 +1,10 @@
 """Removes the log segments that no partition needs.
 
-All partitions share the segments, so a segment is removed only when no partition needs any of its records. A partition needs the
-records above its newest checkpoint or above the end of its archive, and pinned records (`pins`). The order is: the checkpoints
-and archives of all partitions are durable; the indexes forget the records; the log's state without the records is durable; a
-thread removes the files. A crash at any point leaves a log that contains everything that the checkpoints lack.
+All partitions share the segments, so a segment is removed only when no partition needs any of its records. A
+partition needs the records above its newest checkpoint or above the end of its archive, and pinned records
+(`pins`). The order is: the checkpoints and archives of all partitions are durable; the indexes forget the
+records; the log's state without the records is durable; a thread removes the files. A crash at any point
+leaves a log that contains everything that the checkpoints lack.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ def recycle_floor(indexes: Mapping[int, PartitionIndex], needed: Mapping[int, in
 
     Args:
         indexes: of all partitions in the log.
-        needed: by partition, the lowest offset that is needed; a partition that is missing here needs all its records.
+        needed: by partition, the lowest offset that is needed; a partition that is missing here needs all its
+            records.
         end: the segment that is written to.
     """
     floor = end
@@ -42,7 +44,10 @@ def recycle_floor(indexes: Mapping[int, PartitionIndex], needed: Mapping[int, in
 
 
 def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
-    """Have a log forget the records below a segment. Their partitions keep the times by which event ids are forgotten."""
+    """Have a log forget the records below a segment.
+
+    Their partitions keep the times by which event ids are forgotten.
+    """
     for number, index in wal.partitions.items():
         rows = int(index.column("segment").searchsorted(floor, side="left"))
         if rows:
@@ -60,7 +65,8 @@ class Recycler:
         manifests: of the newest checkpoints.
         pins: on the log.
         clock: for intervals.
-        archiving: says whether the log is dropped, and has the archive, which is the only other home of raw events.
+        archiving: says whether the log is dropped, and has the archive, which is the only other home of raw
+            events.
         expire: removes the pins of readers that have asked for nothing in a while.
         offload: runs what waits for the disk.
     """
@@ -96,8 +102,8 @@ class Recycler:
     def is_due(self, *, is_idle: bool) -> bool:
         """Return whether more of the log may go than the last time, and no checkpoint is near that drops it as well.
 
-        The archive may catch up long after the last event. A full log takes no event before some of it is dropped, and
-        its pins may be gone by now.
+        The archive may catch up long after the last event. A full log takes no event before some of it is
+        dropped, and its pins may be gone by now.
 
         Args:
             is_idle: no partition has events beyond its checkpoint.
@@ -128,8 +134,8 @@ class Recycler:
         if is_repeated:
             self._archived = -1
         is_sound = all(partition.error is None for partition in self._store.partitions.values())
-        # With damage in the log, each start has to read it again from before, to say where the damage lies. But a discarded
-        # copy must not stay because of that.
+        # With damage in the log, each start has to read it again from before, to say where the damage lies.
+        # But a discarded copy must not stay because of that.
         if not is_sound and not self._store.replicating.discarded:
             return 0
         wal = self._store.wal

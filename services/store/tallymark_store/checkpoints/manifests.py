@@ -1,8 +1,9 @@
-"""Publishes the manifests of a store's checkpoints, and removes files that no manifest lists. One object does both.
+"""Publishes the manifests of a store's checkpoints, and removes files that no manifest lists.
 
-Other components write files and pass in the manifest that lists them. The order is always: the files are durable, the manifest is
-published, the replica's in-memory state is updated to match, and unlisted files are removed unless pinned (`pins`). After a crash
-at any point, all files of the manifest on disk therefore exist.
+One object does both. Other components write files and pass in the manifest that lists them. The order is
+always: the files are durable, the manifest is published, the replica's in-memory state is updated to match,
+and unlisted files are removed unless pinned (`pins`). After a crash at any point, all files of the manifest
+on disk therefore exist.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
     # ------------------------------------------------------------ sizes
 
     async def measure(self) -> None:
-        """Have a thread find the sizes of newly listed files. A listed file never changes, so each is opened once."""
+        """Have a thread find the sizes of newly listed files.
+
+        A listed file never changes, so each is opened once.
+        """
         for number, manifest in list(self._newest.items()):
             measured, known = self._sizes.get(number, (None, {}))
             if measured is not manifest:
@@ -180,9 +184,9 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
     # ------------------------------------------------------------ removing
 
     async def remove_unlisted(self, partition: Partition) -> None:
-        """Remove files that neither the newest checkpoint, nor the copy's memory, nor a pin needs. Hold `lock`.
+        """Remove files that neither the newest checkpoint, nor the copy's memory, nor a pin needs.
 
-        The next call removes what the disk refuses to remove now.
+        Hold `lock`. The next call removes what the disk refuses to remove now.
         """
         number, disk = partition.partition, self.folder(partition.partition)
         with contextlib.suppress(DiskError):
@@ -199,7 +203,8 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             }
             left = checkpoint.unlisted(names, manifest, needed)
             if manifest is None:
-                # There may be a checkpoint that only another version can read: the way back, should the log be damaged.
+                # There may be a checkpoint that only another version can read: the way back, should the log
+                # be damaged.
                 left = [name for name in left if name.startswith(checkpoint.SPILLED)]
             if left:
                 await self._offload(checkpoint.remove, disk, left)
@@ -214,12 +219,18 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             await to_the_end(self._offload(checkpoint.withdraw, self.folder(number)))
 
     def discard(self, number: int) -> None:
-        """Remove a partition's checkpoint and all files beside it: the copy is discarded. Raises DiskError."""
+        """Remove a partition's checkpoint and all files beside it: the copy is discarded.
+
+        Raises DiskError.
+        """
         checkpoint.discard(self.folder(number))
         self._newest.pop(number, None)
 
     def forget(self, number: int) -> None:
-        """List no checkpoint of a partition, whose log begins with a snapshot from now on. Files stay until then."""
+        """List no checkpoint of a partition, whose log begins with a snapshot from now on.
+
+        Files stay until then.
+        """
         self._newest.pop(number, None)
 
 

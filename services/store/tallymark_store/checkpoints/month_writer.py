@@ -1,8 +1,9 @@
 """Writes a partition's new month records to month files, in a thread, as a part of its checkpoint.
 
-Each month with new records gets a new file. That file also replaces the month's newest files, as long as each is at most twice
-as large as what it is merged with. A month therefore has few files, and a late adjustment leaves its large file alone. Files of
-different months are never merged: a backup stores an ended month once, and retention deletes whole files.
+Each month with new records gets a new file. That file also replaces the month's newest files, as long as each
+is at most twice as large as what it is merged with. A month therefore has few files, and a late adjustment
+leaves its large file alone. Files of different months are never merged: a backup stores an ended month once,
+and retention deletes whole files.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class MonthFileWriter:
         self._open[1].add(kind, account, records)
 
     def finish(self) -> bool:
-        """Complete and sync the file, but not its folder. Return False if there was no record. Raises DiskError."""
+        """Complete and sync the file, but not its folder.
+
+        Return False if there was no record. Raises DiskError.
+        """
         if self._open is not None:
             self._open[0].seal(self._open[1].finish())
         return self._open is not None
@@ -52,7 +56,9 @@ class MonthFileWriter:
 
 
 def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[FileGroup, list[MonthFile]]:
-    """Write new records durably, and rewrite the files with texts of erased accounts. Return the files of all months.
+    """Write new records durably, and rewrite the files with texts of erased accounts.
+
+    Return the files of all months.
 
     Raises:
         DiskError: the disk refuses; nothing that was written stays.
@@ -68,7 +74,8 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
     taken, written = set(disk.list()), list[str]()
 
     def rewrite(group: FileGroup, kept_count: int) -> list[MonthFile]:
-        # A name is never used again while its file exists, because a manifest or a reader may still need that file.
+        # A name is never used again while its file exists, because a manifest or a reader may still need that
+        # file.
         names = (
             checkpoint.month_file_name(group.month, offset, number, has_texts=group.has_texts)
             for number in itertools.count()

@@ -1,12 +1,12 @@
 """Takes the checkpoint of one partition while the store is serving.
 
-The checkpoint is taken at the applied offset. A thread copies the fold's arrays while folding is paused. Producer windows are
-listed in one step. Event ids never change once written, so they are collected shard by shard, yielding to the event loop in
-between. A thread writes and syncs the files.
+The checkpoint is taken at the applied offset. A thread copies the fold's arrays while folding is paused.
+Producer windows are listed in one step. Event ids never change once written, so they are collected shard by
+shard, yielding to the event loop in between. A thread writes and syncs the files.
 
-The judge continues meanwhile, so newer records may have affected the collected state. The manifest is therefore published only
-when all records that the judge had seen by then are committed, and when this store's own disk holds the log up to the offset:
-other stores may have synced sooner.
+The judge continues meanwhile, so newer records may have affected the collected state. The manifest is
+therefore published only when all records that the judge had seen by then are committed, and when this store's
+own disk holds the log up to the offset: other stores may have synced sooner.
 """
 
 from __future__ import annotations
@@ -100,7 +100,8 @@ class PartitionCheckpoints:
             if partition.fold.state.cell_bytes() >= _RELEASE_FROM_BYTES:
                 await self._offload(release_memory)  # `malloc` would keep the memory of the state's copy
         except UnavailableError as error:
-            # A leadership has ended, or the copy was discarded: the gathered state is of no use, and the next turn is near.
+            # A leadership has ended, or the copy was discarded: the gathered state is of no use, and the next
+            # turn is near.
             if self._store.stopped.is_set():
                 raise
             _log.info("no checkpoint of partition %d: %s", partition.partition, error)
@@ -151,7 +152,10 @@ class PartitionCheckpoints:
         return _State(manifest, parts, id_floor, fold, flush)
 
     async def _write_months(self, partition: Partition, state: _State) -> _State:
-        """Write the new month records to files, from which the fold then reads them. Return the state that lists the files."""
+        """Write the new month records to files, from which the fold then reads them.
+
+        Return the state that lists the files.
+        """
         number, flush = partition.partition, state.month_records
         files = flush.files
         if flush.generations or flush.erased is not flush.erased_before:
@@ -174,7 +178,8 @@ class PartitionCheckpoints:
         for shard in range(0, SHARD_COUNT, at_once):
             parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
             await asyncio.sleep(pause_s)
-        # Joined as plain numbers: numpy compares the fields of structs, array by array. A million ids take 30 ms.
+        # Joined as plain numbers: numpy compares the fields of structs, array by array. A million ids take 30
+        # ms.
         joined = transient_rows(np.uint64, sum(map(len, parts)))
         await self._offload(np.concatenate, parts, 0, joined)
         return joined.view(ENTRY_DTYPE)
@@ -216,9 +221,9 @@ class PartitionCheckpoints:
     async def _wait_seen(self, partition: Partition, seen: int, generation: int) -> None:
         """Wait until all records that the judge had seen are committed.
 
-        Where the log is full, other stores' logs may be full of the same records, and have no room for these: each store
-        would wait for the others, and none would drop anything. So the leadership is given up then, and with it the records
-        that aren't committed.
+        Where the log is full, other stores' logs may be full of the same records, and have no room for these:
+        each store would wait for the others, and none would drop anything. So the leadership is given up
+        then, and with it the records that aren't committed.
 
         Raises:
             UnavailableError: the leadership has ended.

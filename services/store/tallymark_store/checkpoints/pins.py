@@ -1,7 +1,8 @@
 """Pins, which protect a partition's files from removal while they are being read or written.
 
-Pure. Normally the log below a checkpoint is dropped, and checkpoint files that no manifest lists are removed. A backup, an
-outgoing snapshot and a file that is still being written need such files for longer, so each holds a pin.
+Pure. Normally the log below a checkpoint is dropped, and checkpoint files that no manifest lists are removed.
+A backup, an outgoing snapshot and a file that is still being written need such files for longer, so each
+holds a pin.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ class _Pin(NamedTuple):
 
 
 class Pins:
-    """The pins on a store's partitions. Each has an owner, which is any object, and an owner has one pin at most."""
+    """The pins on a store's partitions.
+
+    Each has an owner, which is any object, and an owner has one pin at most.
+    """
 
     def __init__(self) -> None:
         self._pins: dict[object, _Pin] = {}

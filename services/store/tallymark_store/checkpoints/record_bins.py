@@ -16,7 +16,10 @@ Ints = npt.NDArray[np.int64]
 
 
 class RecordBins:
-    """Bins of records in an empty file, which the caller closes and removes. A bin keeps the order of its records."""
+    """Bins of records in an empty file, which the caller closes and removes.
+
+    A bin keeps the order of its records.
+    """
 
     def __init__(self, file: File) -> None:
         self._file = file

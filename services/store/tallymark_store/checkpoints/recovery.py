@@ -1,14 +1,16 @@
 """Recovers partitions from a data directory: opens the log, loads checkpoints, and replays the committed records after them.
 
-The log is the source of truth. If a partition's log is complete, a missing, damaged or unreadable checkpoint only costs time: the
-partition is folded again from its first record. If the log begins later, only the checkpoint holds the earlier state. Without a
-checkpoint that reaches the log's start the replica is damaged, unless a complete snapshot arrived before the process ended, in
-which case recovery publishes it. Damage in the log itself is different: the affected partitions are refused, with a message that
-says where the damage is and what to do, and the other partitions are served.
+The log is the source of truth. If a partition's log is complete, a missing, damaged or unreadable checkpoint
+only costs time: the partition is folded again from its first record. If the log begins later, only the
+checkpoint holds the earlier state. Without a checkpoint that reaches the log's start the replica is damaged,
+unless a complete snapshot arrived before the process ended, in which case recovery publishes it. Damage in
+the log itself is different: the affected partitions are refused, with a message that says where the damage is
+and what to do, and the other partitions are served.
 
-The log doesn't record which of its records are committed. A checkpoint contains only committed records, and the REPLICAS file
-records the high watermark periodically. On a partition's only replica all records are committed, because its disk alone is a
-majority. Records not known to be committed stay in the log, and are not applied until a leader reports them committed.
+The log doesn't record which of its records are committed. A checkpoint contains only committed records, and
+the REPLICAS file records the high watermark periodically. On a partition's only replica all records are
+committed, because its disk alone is a majority. Records not known to be committed stay in the log, and are
+not applied until a leader reports them committed.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError, Recovery, Wal, WalConfig, open_wal
 
-# The newest 5 million event ids go into memory at a start. Filling a table takes 150 ns an id; a look into four files takes
-# 100 ns more than one into the table.
+# The newest 5 million event ids go into memory at a start. Filling a table takes 150 ns an id; a look into
+# four files takes 100 ns more than one into the table.
 START_ID_BYTES = 256 * 1024 * 1024
 
 _log = logging.getLogger(__name__)
@@ -76,8 +78,8 @@ def recover(
         new_log_id: 16 random bytes, the log's id if there is no log yet.
         salt: of this process's tables.
         report: told, in sentences, about damage. Any of the threads may call it.
-        committed_end: returns below which offset a partition's log is known to be committed; None: all of it is. Any of the
-            threads may call it.
+        committed_end: returns below which offset a partition's log is known to be committed; None: all of it
+            is. Any of the threads may call it.
         id_bytes: memory for the event ids of all partitions; None: no bound. From checkpoints no more than
             `START_ID_BYTES` go into memory in any case.
         threads: how many partitions are loaded and folded side by side.
@@ -88,8 +90,8 @@ def recover(
         MixedLogError: the log's folder holds segments of several logs.
     """
     checkpoints = disk.at("checkpoints")
-    # The process before may have been killed between a file's renaming and its folder's sync. Recovery relies on that file
-    # and removes others, so the file must still be there when the power goes.
+    # The process before may have been killed between a file's renaming and its folder's sync. Recovery relies
+    # on that file and removes others, so the file must still be there when the power goes.
     for place in (
         disk,
         disk.at("wal"),
@@ -192,7 +194,8 @@ def _recover_partition(
         except DamagedError:
             if manifest is None or not manifest.cell_files or partition.index.log_start > 0:
                 raise
-            # A file of cells may be damaged: most of its blocks are read only when a record needs them. The log has all.
+            # A file of cells may be damaged: most of its blocks are read only when a record needs them. The
+            # log has all.
             report(f"partition {number}: perhaps the checkpoint cannot be used, folding the log again")
             again = Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt)
             replayed = replay(wal, again, upto)
@@ -213,7 +216,8 @@ def _recover_partition(
 
 
 _BELOW = (
-    "the state below that offset was only in the checkpoint, and can't be recounted here; earlier raw events are "
+    "the state below that offset was only in the checkpoint, and can't be recounted here; earlier raw events "
+    "are "
     "in the archive, if there is one"
 )
 
@@ -254,12 +258,15 @@ def _load(
             _remove_unlisted(disk, None)
             return partition, None
         if foreign:
-            # The checkpoint is most probably that log's, too. A wrong total that nobody notices is the worst that can happen.
+            # The checkpoint is most probably that log's, too. A wrong total that nobody notices is the worst
+            # that can happen.
             raise checkpoint.CheckpointError("the saved start state (wal-start) belongs to another log")
         if manifest.offset > partition.log_end:
-            # A checkpoint is published only when its records are durable, so the log has lost acknowledged records.
+            # A checkpoint is published only when its records are durable, so the log has lost acknowledged
+            # records.
             raise DamagedError(
-                f"partition {number}: the log ends at offset {partition.log_end}, but a checkpoint shows that "
+                f"partition {number}: the log ends at offset {partition.log_end}, but a checkpoint shows "
+                "that "
                 f"it held everything below {manifest.offset}",
                 partition=number,
             )
@@ -278,13 +285,15 @@ def _load(
         if start > 0:
             kind = _UnreadableError if isinstance(error, DiskError) else DamagedError
             raise kind(
-                f"partition {number}: the log begins at offset {start}, and the checkpoint cannot be used: {sentence}; "
+                f"partition {number}: the log begins at offset {start}, and the checkpoint cannot be used: "
+                f"{sentence}; "
                 f"{_BELOW}",
                 partition=number,
             ) from error
         report(f"partition {number}: the checkpoint cannot be used, folding the log again: {sentence}")
         if not isinstance(error, checkpoint.OtherVersionError):
-            # A checkpoint of another version stays until the next one: the way back, should the log be damaged.
+            # A checkpoint of another version stays until the next one: the way back, should the log be
+            # damaged.
             checkpoint.discard(disk)
         return Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt), None
     return partition, manifest
@@ -322,7 +331,10 @@ def _newest(
 
 
 def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str], None]) -> None:
-    """Publish the archive that came in with a snapshot, if there is one. The snapshot's checkpoint is published last."""
+    """Publish the archive that came in with a snapshot, if there is one.
+
+    The snapshot's checkpoint is published last.
+    """
     disk = root.at("archive").at(folder(number))
     try:
         incoming_archive.finish(disk, number, start)

@@ -1,18 +1,21 @@
 """Decides which partitions are due for a checkpoint.
 
-Pure. Startup folds the log after the checkpoints, so that log must never be long. But a checkpoint writes all that a partition
-has in memory, so checkpoints must not be frequent either. A partition with new records is due:
+Pure. Startup folds the log after the checkpoints, so that log must never be long. But a checkpoint writes all
+that a partition has in memory, so checkpoints must not be frequent either. A partition with new records is
+due:
 
-- when the store's log has grown by a tenth of the store's state files since the first of these records, but at most once a
-  minute. The whole log counts, because all partitions share its segments, and a quiet partition would keep them all;
+- when the store's log has grown by a tenth of the store's state files since the first of these records, but
+  at most once a minute. The whole log counts, because all partitions share its segments, and a quiet
+  partition would keep them all;
 - when the month records that wait for their files take a tenth of that size, and at least `PENDING_BYTES`;
 - after the configured interval, an hour by default;
-- once per N events, where N is the number of cells in memory or a configured number, whichever is larger. At most about a
-  hundred bytes are then written per event.
+- once per N events, where N is the number of cells in memory or a configured number, whichever is larger. At
+  most about a hundred bytes are then written per event.
 
-Checkpoints by events are staggered. The partition that is due has its full share of the N events after its checkpoint, the
-next partition somewhat fewer, and the most recently checkpointed partition hardly any. With many partitions, this halves the
-events to replay compared with checkpointing all partitions at once, for the same number of bytes written.
+Checkpoints by events are staggered. The partition that is due has its full share of the N events after its
+checkpoint, the next partition somewhat fewer, and the most recently checkpointed partition hardly any. With
+many partitions, this halves the events to replay compared with checkpointing all partitions at once, for the
+same number of bytes written.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ def due(
     Args:
         partitions: those that are served, by number.
         interval_ns: after so long a partition's turn has come, if it has any new event.
-        events_max: of all partitions together, between two turns of the same one, where there are fewer cells.
+        events_max: of all partitions together, between two turns of the same one, where there are fewer
+            cells.
         log_bytes_max: the size at which the log is full; None: as the disk allows.
     """
     enough_bytes = sum(standing.state_bytes for standing in partitions.values()) // STATE_SHARE

@@ -1,7 +1,8 @@
 """Publishes the snapshot that a replica installed, once everything that it depends on is durable.
 
-First the log that begins at the snapshot's offset becomes durable, then the snapshot's archive becomes the replica's archive, and
-then the snapshot's checkpoint is published. Until then, the received files are the replica's only state on disk.
+First the log that begins at the snapshot's offset becomes durable, then the snapshot's archive becomes the
+replica's archive, and then the snapshot's checkpoint is published. Until then, the received files are the
+replica's only state on disk.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ async def publish_late(
 ) -> None:
     """Publish the snapshot that a copy has begun with, where that has failed before.
 
-    Hold `manifests.lock`, and call this before any file of a checkpoint is written or removed: new files may have the names
-    of the snapshot's.
+    Hold `manifests.lock`, and call this before any file of a checkpoint is written or removed: new files may
+    have the names of the snapshot's.
 
     Raises:
         DiskError: the disk refuses again.

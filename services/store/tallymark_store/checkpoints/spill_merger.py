@@ -1,9 +1,10 @@
 """Merges files of spilled cells and alert records, so that reads touch few files.
 
-Files of different months are never merged, so a backup stores an ended month once, and retention deletes whole files. While a
-month's files are being written, adjacent files of similar size are merged, smallest first (`merge`). An ended month is brought
-down to a large file and a few much smaller ones (`settle`). After a disk error the merge is retried, with a delay
-that grows with each failure. Meanwhile smaller files are still merged, and spilling continues.
+Files of different months are never merged, so a backup stores an ended month once, and retention deletes
+whole files. While a month's files are being written, adjacent files of similar size are merged, smallest
+first (`merge`). An ended month is brought down to a large file and a few much smaller ones (`settle`). After
+a disk error the merge is retried, with a delay that grows with each failure. Meanwhile smaller files are
+still merged, and spilling continues.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class SpillMerger:
 
     Args:
         writer: writes the merged files.
-        on_unavailable: told why a partition's files can't be merged: the copy was discarded, or a file is damaged.
+        on_unavailable: told why a partition's files can't be merged: the copy was discarded, or a file is
+            damaged.
         offload: runs what waits for the disk.
 
     Attributes:
@@ -56,7 +58,8 @@ class SpillMerger:
         self._on_unavailable = on_unavailable
         self._offload = offload
         self._turns = 0
-        # The turn from which a failed merge is tried again, how often it has failed, and how many records it has.
+        # The turn from which a failed merge is tried again, how often it has failed, and how many records it
+        # has.
         self._failures: dict[_Key, tuple[int, int, int]] = {}
 
     async def merge(self, partitions: Sequence[Partition]) -> None:
@@ -137,7 +140,10 @@ class SpillMerger:
                 await self._join_alerts(partition, month)
 
     async def _remove_dropped(self, partition: Partition) -> None:
-        """Remove the units below the floors from files. A month goes as a whole, or no older copy of a unit would be counted."""
+        """Remove the units below the floors from files.
+
+        A month goes as a whole, or no older copy of a unit would be counted.
+        """
         number, state = partition.partition, partition.fold.state
         floors = state.floors
         for key, files in state.spilled.by_month().items():
@@ -181,7 +187,10 @@ def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:
 
 
 def _next_alerts(files: Sequence[AlertFile]) -> list[AlertFile]:
-    """Return the files of alert records to merge next. Only where they are too many, they may be of several months."""
+    """Return the files of alert records to merge next.
+
+    Only where they are too many, they may be of several months.
+    """
     is_crowded = len(files) >= checkpoint.ALERT_FILES_MAX // 2
     for some in [files] if is_crowded else _by_month(files):
         if len(some) >= spilled_files.MERGED_FILES and (
@@ -201,7 +210,10 @@ def _by_month(files: Sequence[AlertFile]) -> list[list[AlertFile]]:
 
 
 def merged_alerts(files: Sequence[AlertFile]) -> Iterator[Ints]:
-    """Yield the records of neighbouring files, some at a time. Raises DamagedError where a file is damaged."""
+    """Yield the records of neighbouring files, some at a time.
+
+    Raises DamagedError where a file is damaged.
+    """
     for file in files:
         for _, rows in file.pieces(file.start, file.end):
             yield rows

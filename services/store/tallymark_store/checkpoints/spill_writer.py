@@ -92,7 +92,10 @@ class SpillWriter:
     async def cells_by_month(
         self, partition: Partition, files: Sequence[SpilledFile]
     ) -> AsyncIterator[list[SpilledFile]]:
-        """Write the units of some files, the newest first, to a file for each month, and yield these. As `cells`."""
+        """Write the units of some files, the newest first, to a file for each month, and yield these.
+
+        As `cells`.
+        """
         number = partition.partition
 
         def fill(disk: Disk, name: str, bins: RecordBins) -> None:
@@ -128,7 +131,10 @@ class SpillWriter:
         return name_of(self._token, self._count)
 
     def alerts(self, partition: Partition, *what: Any) -> contextlib.AbstractAsyncContextManager[AlertFile]:
-        """Write a file of alert records, and yield it; `what` are the last arguments of `write_alerts`. As `cells`."""
+        """Write a file of alert records, and yield it; `what` are the last arguments of `write_alerts`.
+
+        As `cells`.
+        """
         return self._written(partition, alerts_name, write_alerts, *what)
 
     @contextlib.asynccontextmanager
@@ -144,14 +150,18 @@ class SpillWriter:
                 await partition.hold.wait()
                 self.check(partition)
             except DamagedError:
-                # Files are also missing because the copy began anew meanwhile: that is no damage, least of all to the new one.
+                # Files are also missing because the copy began anew meanwhile: that is no damage, least of
+                # all to the new one.
                 self.check(partition)
                 raise
             yield file
 
 
 def _discard(disk: Disk, scratch: File, names: list[str]) -> None:
-    """Close a temporary file, and remove files. A file that can't be removed goes with the other unlisted files."""
+    """Close a temporary file, and remove files.
+
+    A file that can't be removed goes with the other unlisted files.
+    """
     scratch.close()
     for name in names:
         with contextlib.suppress(DiskError):

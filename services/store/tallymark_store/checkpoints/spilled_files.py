@@ -1,7 +1,8 @@
 """Writes and opens files of spilled cells and alert records, and chooses which to merge.
 
-`fold.unit_files` and `fold.alert_files` define the formats. A file that can't be completed is removed immediately, and no file is
-started without enough free space for it: failed attempts must not keep a full disk full.
+`fold.unit_files` and `fold.alert_files` define the formats. A file that can't be completed is removed
+immediately, and no file is started without enough free space for it: failed attempts must not keep a full
+disk full.
 """
 
 from __future__ import annotations
@@ -72,7 +73,10 @@ def write_alerts(
     count: int,
     room: DiskReserve = NO_RESERVE,
 ) -> AlertFile:
-    """Write and sync a file of `count` alert records from a position on, and open it. Raises as `write_cells`."""
+    """Write and sync a file of `count` alert records from a position on, and open it.
+
+    Raises as `write_cells`.
+    """
     room.check(disk, name, alert_files.file_bytes(count))
     return _write(
         disk, name, partition, alert_files.encode(partition, start, parts, count), open_alerts, room
@@ -135,8 +139,8 @@ def mergeable(
 ) -> list[F]:
     """Return neighbours that are to be merged; none where there are not enough of about one size.
 
-    A merged file is about as large as its older neighbours or larger, so a record is written again once for each power of
-    `MERGED_FILES` that there are.
+    A merged file is about as large as its older neighbours or larger, so a record is written again once for
+    each power of `MERGED_FILES` that there are.
 
     Args:
         files: of one partition, by age; of cells, those of one month.
@@ -155,8 +159,8 @@ def mergeable(
 def settling(files: Sequence[SpilledFile]) -> list[SpilledFile]:
     """Return the newest files of an ended month that are to be merged; none where the files can stay.
 
-    Afterwards each file is several times as large as all newer ones together. So a month has few files, and late events don't
-    make a backup store its large file again.
+    Afterwards each file is several times as large as all newer ones together. So a month has few files, and
+    late events don't make a backup store its large file again.
     """
     newer = end = 0
     for place, file in enumerate(files):

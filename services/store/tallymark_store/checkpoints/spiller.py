@@ -1,19 +1,22 @@
 """Spills cells and alert records from memory to files, so that memory use is bounded however long the history is.
 
-A month's cells and alert records are spilled some time after its end (`cell_months.Ages`), on every replica and whatever the
-memory. That is looked at after a start, and then once a day.
+A month's cells and alert records are spilled some time after its end (`cell_months.Ages`), on every replica
+and whatever the memory. That is looked at after a start, and then once a day.
 
-All partitions of a store also share one budget. When their cells exceed it, the coldest cells are spilled until usage is down to 80 %
-of the budget, in steps of limited size (ADR 12):
+All partitions of a store also share one budget. When their cells exceed it, the coldest cells are spilled
+until usage is down to 80 % of the budget, in steps of limited size (ADR 12):
 
 1. cold units are copied to a buffer, in slices, yielding to the event loop in between;
-2. a thread sorts them, writes a file for each of their months next to the partition's checkpoint, and syncs it;
-3. the fold receives the files, and the units that haven't changed meanwhile are evicted from memory, in slices.
+2. a thread sorts them, writes a file for each of their months next to the partition's checkpoint, and syncs
+   it;
+3. the fold receives the files, and the units that haven't changed meanwhile are evicted from memory, in
+   slices.
 
 A spilled cell takes about 100 bytes of disk and 2 bytes of memory until its month is old.
 
-Alert records have a separate budget. They never change, and readers want the newest, so the oldest are spilled. `spill_merger`
-merges the files. A file stays for as long as the fold, the newest checkpoint or a pin needs it (`Manifests.remove_unlisted`).
+Alert records have a separate budget. They never change, and readers want the newest, so the oldest are
+spilled. `spill_merger` merges the files. A file stays for as long as the fold, the newest checkpoint or a pin
+needs it (`Manifests.remove_unlisted`).
 """
 
 from __future__ import annotations
@@ -227,7 +230,8 @@ class Spilling:
         """Take the coldest cells out of memory, if cells take more than they may.
 
         Raises:
-            DiskError: the disk has refused for some partition, whose cells are all still in memory or in whole files.
+            DiskError: the disk has refused for some partition, whose cells are all still in memory or in
+                whole files.
         """
         if self._budget_bytes is None:
             return
@@ -266,7 +270,10 @@ class Spilling:
         )
 
     async def spill_below(self, partition: Partition, cut: cold_units.Ints, *, is_warm: bool = True) -> None:
-        """Take the cells below a cut out of memory. `is_warm`: events are expected for their months. Raises as `spill`."""
+        """Take the cells below a cut out of memory.
+
+        `is_warm`: events are expected for their months. Raises as `spill`.
+        """
         fold = partition.fold
         floors = fold.state.floors
         set_sizes = np.zeros(0, dtype=np.int32)
@@ -307,7 +314,8 @@ class Spilling:
 
     async def _evict(self, partition: Partition, piece: Piece) -> None:
         fold = partition.fold
-        # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink slice by slice.
+        # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink
+        # slice by slice.
         async with partition.hold.taken():
             first = 0
             while first < piece.unit_count:
@@ -322,7 +330,10 @@ class Spilling:
     # ------------------------------------------------------------ alert records
 
     async def relieve_alerts(self) -> None:
-        """Take the oldest alert records out of memory, if they take more than they may. Raises as `relieve`."""
+        """Take the oldest alert records out of memory, if they take more than they may.
+
+        Raises as `relieve`.
+        """
         budget, served = self._alert_budget_bytes, self._served()
         if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:
             return

@@ -1,8 +1,8 @@
 """Saves and loads the log's state at a synced position, so that recovery reads only the log after that position.
 
-The file is stored next to the partitions' folders, and is independent of their checkpoints: neither needs the other. Once part of
-the log is dropped, only this file records where each partition's log begins, and no partition is usable without it. From then on,
-two copies of the file are kept.
+The file is stored next to the partitions' folders, and is independent of their checkpoints: neither needs the
+other. Once part of the log is dropped, only this file records where each partition's log begins, and no
+partition is usable without it. From then on, two copies of the file are kept.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Writes the files of a new checkpoint, in a thread.
 
-Event ids are by far the largest part, and an id never changes once written. Each checkpoint therefore writes only the ids added
-after the previous checkpoint, and lists the older files again. Small files are merged in the background (`id_merger`). If there
-are still too many files, the checkpoint merges them itself, provided that the disk has space.
+Event ids are by far the largest part, and an id never changes once written. Each checkpoint therefore writes
+only the ids added after the previous checkpoint, and lists the older files again. Small files are merged in
+the background (`id_merger`). If there are still too many files, the checkpoint merges them itself, provided
+that the disk has space.
 """
 
 from __future__ import annotations
@@ -39,12 +40,14 @@ def write(
         state: the parts of the state file.
         new_ids: remembered ids of events in [previous.offset, manifest.offset).
         id_floor: ids of events below it have left the dedup window.
-        rotten: the newest checkpoint's state file, if it is damaged. Where the new one is of the same offset, it gets
-            another name: a start may still find the old manifest, which goes with other files of cells.
+        rotten: the newest checkpoint's state file, if it is damaged. Where the new one is of the same offset,
+            it gets another name: a start may still find the old manifest, which goes with other files of
+            cells.
 
     Raises:
         DiskError: the disk refuses; nothing that was written stays.
-        CheckpointError: an id file that was to be joined is damaged. Then write again, with `previous` None and all ids.
+        CheckpointError: an id file that was to be joined is damaged. Then write again, with `previous` None
+            and all ids.
     """
     with _nothing_left_on_failure(disk):
         since = previous.offset if previous else 0
@@ -61,7 +64,8 @@ def write(
             return previous
         with _replacing(disk, state_file) as temporary:
             checkpoint.write_container(disk, temporary, state)
-        # Last, with the room that is left: many files are better than no checkpoint, as long as they can be sent.
+        # Last, with the room that is left: many files are better than no checkpoint, as long as they can be
+        # sent.
         most = checkpoint.ID_FILES_MAX
         if len(listed) > most and (len(listed) > 2 * most or _has_room(disk, listed)):
             listed = merged(disk, listed, id_floor)
@@ -88,7 +92,10 @@ def _nothing_left_on_failure(disk: Disk) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _replacing(disk: Disk, name: str) -> Iterator[str]:
-    """Yield the name to write a file under. A file that has its name already is replaced when the new one is whole."""
+    """Yield the name to write a file under.
+
+    A file that has its name already is replaced when the new one is whole.
+    """
     if name not in disk.list():
         yield name
         return

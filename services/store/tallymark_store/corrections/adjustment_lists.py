@@ -19,8 +19,8 @@ from tallymark_store.partition.partition import Partition
 
 PAGE_ADJUSTMENTS: Final = 2_000  # after which a page takes those of no further log record
 _ACCOUNTS_AT_ONCE: Final = 1_000
-# A cursor is a month, counted from 1, times this number, plus an offset. A smaller cursor is the number of earlier
-# adjustments, which is all that a store of an older release understands.
+# A cursor is a month, counted from 1, times this number, plus an offset. A smaller cursor is the number of
+# earlier adjustments, which is all that a store of an older release understands.
 _OFFSETS: Final = 1 << 51
 
 
@@ -32,7 +32,10 @@ def shown(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> Adjust
 
 
 class AdjustmentLists:
-    """Reads the adjustments of the metric with some uid, of one account or of all. Methods raise MonthFileDamagedError."""
+    """Reads the adjustments of the metric with some uid, of one account or of all.
+
+    Methods raise MonthFileDamagedError.
+    """
 
     def __init__(self, partition: Partition, offload: Offload, uid: int, account: int | None) -> None:
         self._partition = partition
@@ -84,7 +87,10 @@ class AdjustmentLists:
         return line.uid == self._uid and self._account in {None, line.change.account_id}
 
     def _in_memory(self, offset: int, count: int) -> dict[str, AdjustmentLine]:
-        """Return more than `count` adjustments of the log records from an offset on, or all. No record is cut."""
+        """Return more than `count` adjustments of the log records from an offset on, or all.
+
+        No record is cut.
+        """
         known, last = self._fold.corrections.adjustments, -1
         found: dict[str, AdjustmentLine] = {}
         for name in known if self._account is None else self._adjustments.by_account.get(self._account, ()):

@@ -1,8 +1,8 @@
 """Computes the totals of a metric over time with and without a correction.
 
-The raw events of the affected billing periods give the difference between the totals. If amounts carry over, all later periods up
-to the current one differ too, and earlier periods contribute their amounts. These totals are therefore read by a normal query, and
-the difference is added.
+The raw events of the affected billing periods give the difference between the totals. If amounts carry over,
+all later periods up to the current one differ too, and earlier periods contribute their amounts. These totals
+are therefore read by a normal query, and the difference is added.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ _PERIODS_A_READ: Final = 500  # of one account
 async def amounts_of(
     reader: Reader, slot: int, keys: list[Key], plan: CorrectionPlan
 ) -> tuple[dict[Key, Stats], dict[Key, Stats]]:
-    """Return the totals that a plan may change, without it and with it. `keys` are the accounts and periods of its events."""
+    """Return the totals that a plan may change, without it and with it.
+
+    `keys` are the accounts and periods of its events.
+    """
     schemas, now_ns = reader.metrics.schemas, reader.now_ns
     record, touched = schemas.record(slot), sorted({period for _, period in keys})
     periods, months = touched, reader.metrics.months_of(keys[0][0])  # all accounts have the same
@@ -87,7 +90,10 @@ async def amounts_of(
 async def unsealed_amounts(
     reader: Reader, slot: int, call: StoreTotals, stored: list[Row], standing: Standing
 ) -> list[Row]:
-    """Return the rows of a question about one account with the difference that a standing makes. Amounts that go on have no sealed corrections."""
+    """Return the rows of a question about one account with the difference that a standing makes.
+
+    Amounts that go on have no sealed corrections.
+    """
     account, schemas = call.account_id or 0, reader.metrics.schemas
     record, months = schemas.record(slot), reader.metrics.months_of(account)
     if record.schema.carries_over:

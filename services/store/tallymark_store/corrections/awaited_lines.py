@@ -1,7 +1,7 @@
 """Finds the corrected events of sealed periods whose adjustment a review makes from the bill's whole line.
 
-A month's line of a daily maximum is an example. The line can be compared once it is closed or sealed: until then, later events
-may change what the correction means for it.
+A month's line of a daily maximum is an example. The line can be compared once it is closed or sealed: until
+then, later events may change what the correction means for it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _REVIEW_NS: Final = DAY_NS  # within which a review follows
 
 
 def awaited_of(metrics: Concerned, events: Iterable[Held]) -> list[tuple[int, int, int, int]]:
-    """Return `Step.awaited`. Raises InvalidRequestError where a review would lack the raw events of a line."""
+    """Return `Step.awaited`.
+
+    Raises InvalidRequestError where a review would lack the raw events of a line.
+    """
     slots = {slot for slot in metrics.slots if spans_periods(metrics.schemas.record(slot).schema)}
     times: dict[tuple[int, int], tuple[int, int]] = {}
     for held in events if slots else ():
@@ -53,8 +56,10 @@ def _check_kept(record: MetricRecord, line: Period, now_ns: int) -> None:
         and line.start_ns + schema.retain_raw_days * DAY_NS < sealed_ns + _REVIEW_NS
     ):
         raise InvalidRequestError(
-            f"a correction of a sealed period of {schema.code!r} adjusts the month's {schema.aggregation.name}, which "
-            f"needs the raw events of the whole month, and these are kept for only {schema.retain_raw_days} days. "
+            f"a correction of a sealed period of {schema.code!r} adjusts the month's "
+            f"{schema.aggregation.name}, which "
+            f"needs the raw events of the whole month, and these are kept for only {schema.retain_raw_days} "
+            "days. "
             "Put the difference on the invoice; a longer `retain_raw_days` helps from now on"
         )
 

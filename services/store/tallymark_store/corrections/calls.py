@@ -72,7 +72,10 @@ class CorrectionCalls:
         self._settling: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def answer(self, asked: StoreCorrections) -> Message:
-        """Answer a call. Raises as `Work.run`, and NotFoundError where there is no such metric or adjustment."""
+        """Answer a call.
+
+        Raises as `Work.run`, and NotFoundError where there is no such metric or adjustment.
+        """
         call = asked.call
         partition = self._store.appends.leading(call.partition)
         if isinstance(call, CorrectionPreview):
@@ -197,8 +200,10 @@ def _with_advice(error: Exception) -> Exception:
     ):
         return error
     return InvalidRequestError(
-        f"a correction recounts the billing periods of its events, and {error.message.partition(';')[0]}. Void single events of a "
-        "count or a sum individually, or put the difference on the invoice; a longer `retain_raw_days` helps from now on, "
+        f"a correction recounts the billing periods of its events, and {error.message.partition(';')[0]}. "
+        "Void single events of a "
+        "count or a sum individually, or put the difference on the invoice; a longer `retain_raw_days` helps "
+        "from now on, "
         "unless retention deletes whole months",
         code=error.code,
         details=error.details,

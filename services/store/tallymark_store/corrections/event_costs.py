@@ -1,4 +1,7 @@
-"""Computes what raw events have cost of a feature, as columns. `Versions.charge_of` runs once for each kind of event. Pure."""
+"""Computes what raw events have cost of a feature, as columns.
+
+`Versions.charge_of` runs once for each kind of event. Pure.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,10 @@ def _between(ascending: Ints, numbers: Ints) -> Ints:
 
 
 def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) -> Costs:
-    """Return the costs of those of a slot's events that have used a feature. Their choices are those of `Versions.prices`."""
+    """Return the costs of those of a slot's events that have used a feature.
+
+    Their choices are those of `Versions.prices`.
+    """
     times_ns, prices = np.minimum(events.times_ns, events.stored_ns).clip(0), versions.prices(slot.metric_uid)
     traits = [*events.choices]
     for bounds, numbers in zip(versions.bounds(slot.metric_uid), (times_ns, events.offsets), strict=True):
@@ -92,7 +98,10 @@ def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) ->
 
 
 def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
-    """Give events with the same traits, which are small numbers, the same number. Return these numbers, and an event of each."""
+    """Give events with the same traits, which are small numbers, the same number.
+
+    Return these numbers, and an event of each.
+    """
     kinds, samples = np.zeros(count, np.int64), np.zeros(min(count, 1), np.int64)
     for trait in traits if count else ():
         keys = trait * len(samples) + kinds
@@ -148,7 +157,10 @@ def runs_of(costs: Costs, keys: Ints) -> Iterator[tuple[int, Costs]]:
 
 
 def by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[int, int, int]]:
-    """Yield the first time, the last time and the sum of the costs in each interval. `end_at` returns an instant's interval's end."""
+    """Yield the first time, the last time and the sum of the costs in each interval.
+
+    `end_at` returns an instant's interval's end.
+    """
     if not len(costs.times_ns):
         return
     first_ns, last_ns = int(costs.times_ns.min()), int(costs.times_ns.max())

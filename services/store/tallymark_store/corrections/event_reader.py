@@ -42,7 +42,10 @@ class StoreReads(Protocol):
         plan: Callable[[], SteppedRead[Answer]],
         first: SteppedRead[Answer] | None = None,
     ) -> Awaitable[Answer]:
-        """Run a read in steps. `plan` makes it unless `first` is given, and again after an archive's file was found damaged."""
+        """Run a read in steps.
+
+        `plan` makes it unless `first` is given, and again after an archive's file was found damaged.
+        """
 
 
 def times_of(events: Iterable[Held]) -> tuple[int, int]:
@@ -163,7 +166,10 @@ class Reader:
         return await later.voided(window)
 
     def voided_just_now(self, window: Window) -> set[int]:
-        """Return `voided_later` at once, for a window of the log's newest records. No file of the archive is read."""
+        """Return `voided_later` at once, for a window of the log's newest records.
+
+        No file of the archive is read.
+        """
         found: set[int] = set()
         for slot in self._voids():
             first: int | None = window.offsets[0]

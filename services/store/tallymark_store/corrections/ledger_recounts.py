@@ -31,7 +31,8 @@ _log = logging.getLogger(__name__)
 
 _ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
 _WORK_A_TURN: Final = 300  # `Replay.work`, for accounts with long histories
-# A request takes several turns of the loop. After a recount of so much work, a pause lets requests finish before the next recount.
+# A request takes several turns of the loop. After a recount of so much work, a pause lets requests finish
+# before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
 _SHED_POLL_S: Final = 1.0
@@ -50,7 +51,8 @@ class LedgerRecounts:
         self._store = tools.store
         self._measuring: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
         self._shedding = asyncio.Lock()
-        # By partition, of its last complete shedding: the leadership's generation, the last UTC month, and the time.
+        # By partition, of its last complete shedding: the leadership's generation, the last UTC month, and
+        # the time.
         self._shed: dict[int, tuple[int, int, int]] = {}
         self._store.bookkeeper.catch_up = self.catch_up
 
@@ -73,7 +75,10 @@ class LedgerRecounts:
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
     async def _recount_undamaged(self, partition: Partition, chains: Sequence[Chain]) -> None:
-        """Recount accounts. An only replica serves on with a damaged month file, which must not hold up other accounts."""
+        """Recount accounts.
+
+        An only replica serves on with a damaged month file, which must not hold up other accounts.
+        """
         try:
             await self._recount(partition, chains)
         except MonthFileDamagedError:
@@ -95,7 +100,10 @@ class LedgerRecounts:
                     )
 
     async def shed(self, partition: Partition) -> None:
-        """Move a partition's months that are old enough to month records, if this store leads it. Raises TallymarkError."""
+        """Move a partition's months that are old enough to month records, if this store leads it.
+
+        Raises TallymarkError.
+        """
         store, number = self._store, partition.partition
         async with self._shedding:
             judged = partition.judged
@@ -122,7 +130,10 @@ class LedgerRecounts:
             self._shed[number] = generation, last_month, now_ns
 
     async def catch_up(self, partition: Partition, chains: Sequence[Chain]) -> None:
-        """Recount those of some accounts' features that are due. The work goes on if the caller gives up. Raises TallymarkError."""
+        """Recount those of some accounts' features that are due.
+
+        The work goes on if the caller gives up. Raises TallymarkError.
+        """
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         if len(due) <= _ACCOUNTS_A_TURN:  # most reads are of one account, and wait for nothing
@@ -199,7 +210,10 @@ class LedgerRecounts:
                         unmeasured = await self._measure(partition, unmeasured)
 
     async def _measure(self, partition: Partition, unmeasured: Mapping[Chain, Period]) -> dict[Chain, Period]:
-        """Measure and recount the accounts of one feature. Return the accounts that have yet to be measured."""
+        """Measure and recount the accounts of one feature.
+
+        Return the accounts that have yet to be measured.
+        """
         generation = self._store.generation(partition.partition)
         _, place = next(iter(unmeasured))
         times = {account: period for (account, own), period in unmeasured.items() if own == place}

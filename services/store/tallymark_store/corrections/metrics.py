@@ -128,7 +128,10 @@ class Concerned:
         return self._parts[slot][1].name if slot in self._parts else ""
 
     def check_adjustable(self, held: Held, time_ns: int) -> None:
-        """Refuse to correct a change of some time whose amount has gone on from a sealed period. Raises InvalidRequestError."""
+        """Refuse to correct a change of some time whose amount has gone on from a sealed period.
+
+        Raises InvalidRequestError.
+        """
         schema = self.schemas.record(held.slot).schema
         if schema.carries_over and self.is_sealed(held.slot, held.event.account_id, time_ns):
             raise sealed_change_error()
@@ -139,6 +142,9 @@ class Concerned:
         return time_ns < self._open_for(account).get(owner, 0)
 
     def has_days(self, slot: int) -> bool:
-        """Return whether a slot's periods are days. These are sealed long before the bill's line, which covers a month."""
+        """Return whether a slot's periods are days.
+
+        These are sealed long before the bill's line, which covers a month.
+        """
         owner = self._parts[slot][0] if slot in self._parts else slot
         return self.schemas.record(owner).schema.period_type is PeriodType.DAY

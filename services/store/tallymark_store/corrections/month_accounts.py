@@ -15,7 +15,10 @@ _ACCOUNTS_A_STEP: Final = 200
 async def recorded_accounts(
     records: MonthRecords, offload: Offload, kind: RecordKind, month: int, *, after: int, count: int
 ) -> list[int]:
-    """Return the first `count` accounts above one that have records of a kind and a month. Their records are loaded then."""
+    """Return the first `count` accounts above one that have records of a kind and a month.
+
+    Their records are loaded then.
+    """
     await records.load(offload, kind, [month], after + 1, count=count)
     found: list[int] = []
     turns = Turns()

@@ -111,13 +111,17 @@ class Planner:
         self._values = _values_of(corrections)
         self.standing = _standing(self._wanted, self._covered, self._values)
         self._same: list[int] = []  # offsets of amended events whose sets stay as they are
-        # By the offset of an event that a correction has stored: the event in whose place it came, and that correction.
+        # By the offset of an event that a correction has stored: the event in whose place it came, and that
+        # correction.
         self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
 
     def applied(
         self, chosen: Sequence[Held], copies: Mapping[int, list[Held]], voided: Container[int]
     ) -> CorrectionPlan:
-        """Return the plan that covers the chosen events and their copies in second metrics. Raises InvalidRequestError."""
+        """Return the plan that covers the chosen events and their copies in second metrics.
+
+        Raises InvalidRequestError.
+        """
         changes: defaultdict[int, Change] = defaultdict(Change)
         new: list[list[int]] = []  # the events that are due, as `SealedValue`
         for held in chosen:
@@ -147,7 +151,10 @@ class Planner:
         )
 
     def _cover(self, change: Change, held: Held, original: Held) -> list[list[int]]:
-        """Note that an event is covered; `original` is the event itself, or the event that it copies. Return the event that is due."""
+        """Note that an event is covered; `original` is the event itself, or the event that it copies.
+
+        Return the event that is due.
+        """
         amendment, event = self._terms.amendment, held.event
         time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
         self._metrics.check_adjustable(held, min(time_ns, event.event_time_ns))
@@ -162,7 +169,8 @@ class Planner:
             properties=amendment.properties
         ):
             raise InvalidRequestError(
-                "only the properties of events that count as distinct values can be amended: void the events, and send correct ones"
+                "only the properties of events that count as distinct values can be amended: void the "
+                "events, and send correct ones"
             )
         row = self._amended_row(held, amendment, time_ns)
         is_sealed = any(
@@ -172,13 +180,15 @@ class Planner:
         )
         if is_sealed and (amendment.properties or amendment.time_ns is not None):
             raise InvalidRequestError(
-                "only the value of an event in a sealed period can be amended: an adjustment has no dimensions"
+                "only the value of an event in a sealed period can be amended: an adjustment has no "
+                "dimensions"
             )
         if is_sealed != self._metrics.is_sealed(
             held.slot, event.account_id, time_ns
         ) or is_sealed != self._metrics.is_sealed(original.slot, event.account_id, time_ns):
             raise InvalidRequestError(
-                "the period is sealed for only one of two metrics that count the events: void them, or wait until both are sealed"
+                "the period is sealed for only one of two metrics that count the events: void them, or wait "
+                "until both are sealed"
             )
         if is_sealed:
             change.values.append(row)
@@ -227,7 +237,10 @@ class Planner:
         return CorrectionPlan(changes, self.standing, _standing(self._wanted, covered, self._values | values))
 
     def _cover_parents(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
-        """Add to `found` the events in whose place some events came: these stand for the same usage. Return the corrections concerned."""
+        """Add to `found` the events in whose place some events came: these stand for the same usage.
+
+        Return the corrections concerned.
+        """
         corrections = {}
         for offset in offsets:
             parent = offset

@@ -1,8 +1,8 @@
 """Recounts the cells from which a correction removes events, or to which it restores them.
 
-The scans read the archive and the log in steps. They then catch up with the records that arrived in the meantime, in the same event
-loop iteration in which the leader writes the result. The result therefore includes every event below its own offset, and each
-replica folds later events as usual.
+The scans read the archive and the log in steps. They then catch up with the records that arrived in the
+meantime, in the same event loop iteration in which the leader writes the result. The result therefore
+includes every event below its own offset, and each replica folds later events as usual.
 """
 
 from __future__ import annotations

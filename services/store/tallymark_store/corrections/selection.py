@@ -22,7 +22,8 @@ def check_count(events: int) -> None:
     """Refuse to hold more events in memory. Raises InvalidRequestError."""
     if events > limits.CORRECTION_EVENTS_MAX:
         raise InvalidRequestError(
-            f"the correction affects more than {limits.CORRECTION_EVENTS_MAX:,} events of one partition: choose a shorter range, "
+            f"the correction affects more than {limits.CORRECTION_EVENTS_MAX:,} events of one partition: "
+            "choose a shorter range, "
             "or one account",
             code=ErrorCode.TOO_LARGE,
         )
@@ -35,7 +36,8 @@ class Chooser:
         choice: without its range and account, which all events have.
         metrics: the corrected one is the first.
         voided: offsets of events that are voided by themselves, for good. No choice covers them.
-        out: offsets of events that other corrections keep from counting. No repeat is among them, and none is repeated.
+        out: offsets of events that other corrections keep from counting. No repeat is among them, and none is
+            repeated.
 
     Attributes:
         firsts: for a choice of repeats, the first event with each content.

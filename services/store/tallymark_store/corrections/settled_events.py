@@ -1,6 +1,7 @@
 """Finds the properties by which caps counted settled usage that lacks them: those of its reservation. Pure.
 
-The ledger forgets a reservation at its end, so the leader reads the event that made it. The id of settled usage names that event.
+The ledger forgets a reservation at its end, so the leader reads the event that made it. The id of settled
+usage names that event.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Computes an account's totals as if no period were sealed: from raw events, with all corrections applied.
 
-A review needs these totals for joined accounts, whose combined total can't be derived from the change in one account's total,
-and for lines that span several sealed periods.
+A review needs these totals for joined accounts, whose combined total can't be derived from the change in one
+account's total, and for lines that span several sealed periods.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from tallymark_store.partition.partition import Partition
 async def unsealed(
     reads: StoreReads, offload: Offload, partition: Partition, call: StoreTotals, stored: TotalsResult
 ) -> TotalsResult:
-    """Return the answer to a question about one account's whole totals, given the usual answer. Raises InvalidRequestError."""
+    """Return the answer to a question about one account's whole totals, given the usual answer.
+
+    Raises InvalidRequestError.
+    """
     fold, account = partition.fold, call.account_id
     slot = fold.schemas.slot_of_uid(stored.metric_uid)
     if account is None or slot < 0:

@@ -1,10 +1,11 @@
 """Measures raw events as ledger usage rows, for a recount whose rows span a change of a grant (ADR 35).
 
-Only the events from the change on are read. What a row has beyond these is its **head**, and lies before the change. A change
-that is dated back by a minute therefore reads a minute's events. Whole days come from their cells where that is exact (`whole_days`).
+Only the events from the change on are read. What a row has beyond these is its **head**, and lies before the
+change. A change that is dated back by a minute therefore reads a minute's events. Whole days come from their
+cells where that is exact (`whole_days`).
 
-A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and subtracts the rows as they
-were at that offset.
+A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and
+subtracts the rows as they were at that offset.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ _Amounts = list[tuple[int, int, Costs]]  # an account, a source, and its events
 
 
 class Measurement:
-    """Measures some accounts' use of a feature, each in a range of event time. The fold has all corrections of the log."""
+    """Measures some accounts' use of a feature, each in a range of event time.
+
+    The fold has all corrections of the log.
+    """
 
     def __init__(self, tools: Tools, partition: Partition, place: int, times: Mapping[int, Period]) -> None:
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
@@ -142,7 +146,10 @@ class Measurement:
         source: int,
         field: str,
     ) -> Iterator[Window]:
-        """Add rows for the whole days that cells have, in one field. Yield the windows of all other events."""
+        """Add rows for the whole days that cells have, in one field.
+
+        Yield the windows of all other events.
+        """
         partition = self._partition
         for window in self._windows(times):
             account, (start_ns, end_ns), runs = window.account, window.times, []
@@ -273,7 +280,10 @@ class Measurement:
 
 
 class DraftMeasurement(Measurement):
-    """Measures all of an account's usage in a range, in the intervals of other grants than it has. No stored row counts."""
+    """Measures all of an account's usage in a range, in the intervals of other grants than it has.
+
+    No stored row counts.
+    """
 
     def __init__(self, tools: Tools, partition: Partition, terms: AccountGrants, times: Period) -> None:
         super().__init__(tools, partition, terms.place, {terms.account: times})

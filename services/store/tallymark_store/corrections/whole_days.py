@@ -1,8 +1,8 @@
 """Takes a measurement's whole days from day cells, where a cell says exactly what its events have cost (ADR 35).
 
-An event costs its value times its rate, but nothing for a negative value, and it draws at the earlier of event time and append time.
-A day is left to its raw events unless its cells rule out a difference. The rows are those that the events would give, except that a
-row starts as early as one of its events could have drawn.
+An event costs its value times its rate, but nothing for a negative value, and it draws at the earlier of
+event time and append time. A day is left to its raw events unless its cells rule out a difference. The rows
+are those that the events would give, except that a row starts as early as one of its events could have drawn.
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ def whole_days(
     amount_of: Amount,
     end_at: Callable[[int], int],
 ) -> list[list[WholeDay]]:
-    """Return runs of days that follow each other, within a range of the times at which events draw. Raises DamagedError.
+    """Return runs of days that follow each other, within a range of the times at which events draw.
+
+    Raises DamagedError.
 
     Args:
         fold: has the cells.

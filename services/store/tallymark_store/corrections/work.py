@@ -1,7 +1,7 @@
 """Drives one correction at the leader of a partition. Read `Work` from top to bottom.
 
-Appends continue during the work. The work restarts if they invalidate it: when a selected event is voided, a metric changes, or a
-period is sealed. Interrupted work resumes with the accounts that have no step yet.
+Appends continue during the work. The work restarts if they invalidate it: when a selected event is voided, a
+metric changes, or a period is sealed. Interrupted work resumes with the accounts that have no step yet.
 """
 
 from __future__ import annotations
@@ -134,7 +134,8 @@ class Work:
         if isinstance(self._call, CorrectionApply) and known is not None:
             if known.reverted_ns:
                 raise reverted_error(self._terms.name)
-            # The first answer with this error may have been lost. Nothing has to take the place of an erased account's events.
+            # The first answer with this error may have been lost. Nothing has to take the place of an erased
+            # account's events.
             if known.refused and all(reader.erased.offset_of(account) < 0 for account in known.accounts):
                 raise _refused_error(known.refused, "in an earlier call", known.terms.name)
             if known.is_finished:
@@ -274,7 +275,8 @@ class Work:
             or len(self._partition.fold.corrections.by_name) >= limits.CORRECTIONS_MAX
         ):
             raise InvalidRequestError(
-                f"a partition can hold at most {limits.CORRECTIONS_MAX:,} corrections that cover {limits.CORRECTED_EVENTS_MAX:,} events",
+                f"a partition can hold at most {limits.CORRECTIONS_MAX:,} corrections that cover "
+                f"{limits.CORRECTED_EVENTS_MAX:,} events",
                 code=ErrorCode.TOO_LARGE,
             )
 
@@ -303,7 +305,10 @@ class Work:
         )
 
     def _deferred(self, metrics: Concerned, events: Iterable[Held]) -> list[int]:
-        """Return the joined accounts with sealed events among some. A review finds what changes on the bill that has them."""
+        """Return the joined accounts with sealed events among some.
+
+        A review finds what changes on the bill that has them.
+        """
         if not self._joined or self._partition.judged.rules.version < BILLS:
             return []
         joined = (held for held in events if held.event.account_id in self._joined)
@@ -439,7 +444,10 @@ class Work:
     async def _reach_log_end(
         self, reader: Reader, recounts: list[Recount], events: list[Held], counted: int
     ) -> int:
-        """Have the recounts go on from the offset `counted` to the log's end, and return that. The caller writes in the same turn."""
+        """Have the recounts go on from the offset `counted` to the log's end, and return that.
+
+        The caller writes in the same turn.
+        """
         partition, scans = self._partition, [scan for recount in recounts for scan in recount.scans]
         window, offsets = (
             Window(account_of(events), times_of(events), (0, 0)),
@@ -447,7 +455,8 @@ class Work:
         )
         accounts = {held.event.account_id for held in events}
         voided: set[int] = set()
-        # The first round reads in steps what has come during the long scans; the second one reads the little rest at once.
+        # The first round reads in steps what has come during the long scans; the second one reads the little
+        # rest at once.
         for is_last in (False, True):
             self._check_leading()
             end = partition.log_end
@@ -491,7 +500,9 @@ class Work:
         await self._replace(reader, step, events)
 
     async def _replace(self, reader: Reader, step: Step, events: list[Held]) -> None:
-        """Store events in place of those that a step has covered, and write where they lie. Their ids let them be stored once.
+        """Store events in place of those that a step has covered, and write where they lie.
+
+        Their ids let them be stored once.
 
         Raises:
             InvalidRequestError: the leader has refused some of them, and no adjustment stands for these.
@@ -551,9 +562,10 @@ class Work:
     async def _with_adjustments(
         self, link: Step, refused: list[Held], copies: Mapping[int, list[Held]]
     ) -> tuple[Step, list[Held]]:
-        """Add adjustments to a step for the amended events that a seal has refused. Also return the events that the adjustments stand for.
+        """Add adjustments to a step for the amended events that a seal has refused.
 
-        The accounts end as if the correction had come after the seal.
+        Also return the events that the adjustments stand for. The accounts end as if the correction had come
+        after the seal.
         """
         reader = await self._begin()
         if reader is None:
@@ -611,7 +623,10 @@ def _pairs(
     old: dict[int, list[Held]],
     new: dict[int, list[Held]],
 ) -> list[tuple[int, int]]:
-    """Return `Step.replaced`. `parents` has the covered offsets by the new ids; `old` and `new` have the copies in second metrics."""
+    """Return `Step.replaced`.
+
+    `parents` has the covered offsets by the new ids; `old` and `new` have the copies in second metrics.
+    """
     own = {parents[id_text(held.event)]: held.event.offset for held in stored}
     pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
     for parent, offset in own.items():

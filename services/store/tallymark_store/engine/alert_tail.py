@@ -1,12 +1,12 @@
 """Long polling for alert records: a waiting call receives new records as soon as the fold writes them.
 
-A call waits until there is something to return. `Tail` rechecks a waiting call only when one of the call's partitions has records
-that the call hasn't seen, or when this store stops leading that partition. There is no periodic check. Waiting calls cost the fold
-time only in the partitions that they name, once per log record.
+A call waits until there is something to return. `Tail` rechecks a waiting call only when one of the call's
+partitions has records that the call hasn't seen, or when this store stops leading that partition. There is no
+periodic check. Waiting calls cost the fold time only in the partitions that they name, once per log record.
 
-Every alert record in a response is committed, because only committed records are folded. That also holds at a deposed leader that
-doesn't yet know it is deposed. Its response may lack the newest records; the caller then continues at the new leader from the
-position that it reached.
+Every alert record in a response is committed, because only committed records are folded. That also holds at a
+deposed leader that doesn't yet know it is deposed. Its response may lack the newest records; the caller then
+continues at the new leader from the position that it reached.
 """
 
 from __future__ import annotations

@@ -4,15 +4,18 @@ Read `Appends` from top to bottom, in the order in which its methods run:
 
     on_append    verifies the checksum of a gateway's frame; a gateway in the same process calls `take`
     _append      checks that this store leads the partition and knows all metrics
-    _judge       judges each event (`partition.judge`), and writes the record to the log's buffer (`wal.writer`)
-    _flush       at the end of the event loop iteration, sends the record to the followers (`replication.driver`), and wakes
-                 a thread that syncs the log (`wal.threads`)
+    _judge       judges each event (`partition.judge`), and writes the record to the log's buffer
+                 (`wal.writer`)
+    _flush       at the end of the event loop iteration, sends the record to the followers
+                 (`replication.driver`), and wakes a thread that syncs the log (`wal.threads`)
     _take_synced the record is on this store's disk
-    committed    the record is on a majority's disks: the gateway gets its response, and the events are folded (`fold_scheduler`)
+    committed    the record is on a majority's disks: the gateway gets its response, and the events are folded
+                 (`fold_scheduler`)
 
 Many requests are in flight at once, and share one sync, one message per follower and one commit.
-A request blocks only on codes that the partition doesn't know, which are first read from the coordinator. Takes also
-wait for the recounts of their accounts, and an append that needs the disk is parked while a thread waits for it (`parked_appends`).
+A request blocks only on codes that the partition doesn't know, which are first read from the coordinator.
+Takes also wait for the recounts of their accounts, and an append that needs the disk is parked while a thread
+waits for it (`parked_appends`).
 """
 
 from __future__ import annotations
@@ -80,7 +83,8 @@ _LOOK_UPS = int(FrameType.APPEND_LOOK_UPS)
 _DEPOSED = WireError(
     int(ErrorCode.NOT_LEADER),
     True,
-    "this store stopped leading the partition before the events were committed: send the same bytes to the leader",
+    "this store stopped leading the partition before the events were committed: send the same bytes to the "
+    "leader",
 )
 
 
@@ -153,11 +157,17 @@ class Appends:
             self._refuse(request, error)
 
     def take_own(self, request: AppendRequest) -> None:
-        """Take a payload of the leader itself. It is never parked: the leader has made it from the state as it is now."""
+        """Take a payload of the leader itself.
+
+        It is never parked: the leader has made it from the state as it is now.
+        """
         self._resume(request, None)
 
     def append_at(self, request: AppendRequest, now_ns: int) -> None:
-        """Write a payload of metrics that the partition knows as the next record, and no other record. Raises as the leader answers."""
+        """Write a payload of metrics that the partition knows as the next record, and no other record.
+
+        Raises as the leader answers.
+        """
         partition, payload = self.leading(request.header.partition), request.payload
         if len(payload) > limits.FRESH_BYTES_MAX or not self._judge(request, partition, None, now_ns):
             self._judge(request, partition, self._place(partition, as_array(payload)), now_ns)
@@ -209,7 +219,8 @@ class Appends:
         """Return a partition that this process leads and may append to.
 
         Raises:
-            UnavailableError: the store doesn't lead it, its copy here is damaged, or the leadership is changing.
+            UnavailableError: the store doesn't lead it, its copy here is damaged, or the leadership is
+                changing.
             BackpressureError: there was no room for the epoch's first record, and there is none yet.
         """
         partition = self._store.partitions.get(number)
@@ -239,8 +250,9 @@ class Appends:
     ) -> bool:
         """Judge a payload, write its record to the log's buffer, and have it answered.
 
-        Without `placed`, only a payload whose chunks and events are all new is judged. Return False for another one, with
-        nothing changed. `at_ns` is for `append_at`. With `check`, raise WouldWaitError in place of waiting for the disk.
+        Without `placed`, only a payload whose chunks and events are all new is judged. Return False for
+        another one, with nothing changed. `at_ns` is for `append_at`. With `check`, raise WouldWaitError in
+        place of waiting for the disk.
         """
         if placed is None and partition.restrictions is not None:
             return False
@@ -312,7 +324,8 @@ class Appends:
         if may_answer or prepared.commit_offset <= partition.high_watermark:
             request.appended(prepared.answer)
         else:
-            # An answer that relies on an older record waits behind those of newer ones, and so a little longer.
+            # An answer that relies on an older record waits behind those of newer ones, and so a little
+            # longer.
             self._waiting[number].append(_Waiting(prepared.commit_offset, request, prepared.answer))
         return True
 
@@ -344,7 +357,8 @@ class Appends:
             check=check,
         )
         if placed.second and prepared.item is not None:
-            # The record's payload, not the request's: the judge leaves out what events of erased accounts say.
+            # The record's payload, not the request's: the judge leaves out what events of erased accounts
+            # say.
             data, columns = as_array(prepared.item.data), as_columns(prepared.item.columns)
             return count_again(partition, prepared, data, columns, placed.second)
         return prepared
@@ -513,7 +527,10 @@ class Appends:
     # ------------------------------------------------------------ what is rare
 
     def _refuse(self, request: AppendRequest, error: Exception) -> None:
-        """Answer with an error. Damage that was found just now is nothing final where other stores have a copy."""
+        """Answer with an error.
+
+        Damage that was found just now is nothing final where other stores have a copy.
+        """
         if not isinstance(error, TallymarkError):
             _log.error("an append failed", exc_info=error)
         partition = self._store.partitions.get(error.partition) if isinstance(error, DamagedError) else None
@@ -584,7 +601,8 @@ class Appends:
     ) -> None:
         """Judge takes once the balances of all their accounts are exact.
 
-        A gateway's other requests wait behind this payload, so it is refused where it would have to wait for a rest.
+        A gateway's other requests wait behind this payload, so it is refused where it would have to wait for
+        a rest.
         """
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas

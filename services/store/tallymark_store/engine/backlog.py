@@ -71,8 +71,8 @@ class Backlog:
     ) -> tuple[int, int] | None:
         """Fold the next committed record, or those that make a run with it; None where it has to be read from the log.
 
-        Returns the number of events, and the bytes of their payloads. A run ends at `end` at the latest; 0: at the high
-        watermark. `check` is as in `Fold.apply`.
+        Returns the number of events, and the bytes of their payloads. A run ends at `end` at the latest; 0:
+        at the high watermark. `check` is as in `Fold.apply`.
         """
         end = end or partition.high_watermark
         items: list[FoldItem] = []

@@ -1,8 +1,8 @@
 """Writes control records: everything that a leader appends to a partition's log other than events.
 
-Control records hold epoch starts, memberships, metric schemas, features, account names, corrections, reached thresholds, and changes
-to the ledger and to the log's rules. If the log has no space for a change to a metric or a feature, the partition is flagged
-(`schemas_stale`), and the change is written before the next event.
+Control records hold epoch starts, memberships, metric schemas, features, account names, corrections, reached
+thresholds, and changes to the ledger and to the log's rules. If the log has no space for a change to a metric
+or a feature, the partition is flagged (`schemas_stale`), and the change is written before the next event.
 """
 
 from __future__ import annotations
@@ -130,7 +130,8 @@ class ControlRecords:
     def append_whole(self, partition: Partition, part: MetricRecord) -> None:
         """Write the metric of a part into a partition that gets events of the part, but has none of the metric.
 
-        The part need not count yet. Once it does, a partition that hasn't learned it yet can say so in its answers about all accounts.
+        The part need not count yet. Once it does, a partition that hasn't learned it yet can say so in its
+        answers about all accounts.
         """
         for record in self._store.catalog.all():
             counts = any(known.uid == part.uid for known in record.parts)
@@ -162,7 +163,10 @@ class ControlRecords:
         self._store.bookkeeper.watch()
 
     def append_ledger_change(self, partition: Partition, change: LedgerChange, at_ns: int = 0) -> None:
-        """Write a change of the ledger that no event makes. `at_ns` is the append time that the change was made for, if any."""
+        """Write a change of the ledger that no event makes.
+
+        `at_ns` is the append time that the change was made for, if any.
+        """
         self._write(
             partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change, at_ns
         )
@@ -192,7 +196,10 @@ class ControlRecords:
         self._write(partition, RecordKind.THRESHOLDS, partition.epoch, payload, reached)
 
     def raise_rules(self, partition: Partition, version: int) -> None:
-        """Have a partition follow the rules of a version, if it doesn't yet. Where there is no room, a later call does it."""
+        """Have a partition follow the rules of a version, if it doesn't yet.
+
+        Where there is no room, a later call does it.
+        """
         if version <= partition.judged.rules.version:
             return
         try:
@@ -224,7 +231,8 @@ class ControlRecords:
     def _update_schema(self, partition: Partition, record: MetricRecord) -> None:
         slot = partition.judged.schemas.slot_of_uid(record.uid)
         if slot < 0:
-            # Written before the first batch that is judged by it. Parts may have events before the metric has any.
+            # Written before the first batch that is judged by it. Parts may have events before the metric has
+            # any.
             if any(partition.judged.schemas.slot_of_uid(part.uid) >= 0 for part in record.parts):
                 self.append_schema(partition, record)
             return

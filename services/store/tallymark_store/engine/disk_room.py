@@ -1,7 +1,7 @@
 """Checks free disk space before writing files other than the log.
 
-The log stops accepting events when its disk is full. A file that can wait is therefore not started if it might not fit, and a
-partly written file is removed after a failure.
+The log stops accepting events when its disk is full. A file that can wait is therefore not started if it
+might not fit, and a partly written file is removed after a failure.
 """
 
 from __future__ import annotations

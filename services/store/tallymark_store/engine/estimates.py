@@ -45,8 +45,9 @@ class Estimates:
     async def wait_readable(self, partition: Partition, place: int, accounts: list[int]) -> None:
         """Wait until some accounts' recent days are folded, and can be read without waiting for the disk.
 
-        The pace rests on complete days, so the events of the present need no fold. An entitlement is on request
-        paths, so an estimate rather lags than waits for a long fold, or for a thread that holds the totals.
+        The pace rests on complete days, so the events of the present need no fold. An entitlement is on
+        request paths, so an estimate rather lags than waits for a long fold, or for a thread that holds the
+        totals.
 
         Raises:
             DamagedError, UnavailableError: as `Folding.wait_applied`.

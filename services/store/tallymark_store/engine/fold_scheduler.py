@@ -1,17 +1,19 @@
 """Schedules folding: applies committed records to the cells in short time slices of the event loop.
 
-`Folding` owns the backlog (records that this store has appended but not folded), the backpressure based on its size, and the
-judge's catch-up to the end of the log when a leadership begins. Slices are short, so that reads, acknowledgements and lease
-renewals can run between them. Remaining records wait for the next event loop iteration. Under a flood of large appends, a slice
-also folds as many events as were appended since the last one. Otherwise the backlog would grow, and every read would wait for it.
+`Folding` owns the backlog (records that this store has appended but not folded), the backpressure based on
+its size, and the judge's catch-up to the end of the log when a leadership begins. Slices are short, so that
+reads, acknowledgements and lease renewals can run between them. Remaining records wait for the next event
+loop iteration. Under a flood of large appends, a slice also folds as many events as were appended since the
+last one. Otherwise the backlog would grow, and every read would wait for it.
 
-Small records are folded in runs (`partition.record_runs`), so there is a short delay between a commit and its fold.
+Small records are folded in runs (`partition.record_runs`), so there is a short delay between a commit and its
+fold.
 
-Records that this process appended as leader wait in memory (`Backlog`). All other records are read from the log when they are due,
-so memory use stays bounded however far a replica lags.
+Records that this process appended as leader wait in memory (`Backlog`). All other records are read from the
+log when they are due, so memory use stays bounded however far a replica lags.
 
-If the next records bring cells back from files that aren't in the page cache, the partition's fold pauses while a thread loads them.
-It also pauses while a thread scans the cells for an erasure.
+If the next records bring cells back from files that aren't in the page cache, the partition's fold pauses
+while a thread loads them. It also pauses while a thread scans the cells for an erasure.
 """
 
 from __future__ import annotations
@@ -70,7 +72,8 @@ class Folding:
         on_damage: called when a record can't be read for the fold, or for the judge.
         on_failed: called when the fold itself fails: no read may see totals that lack a record.
         on_folded: called with a partition after each fold of its records.
-        watched: numbers of partitions whose alerts a subscriber waits for. Records that may raise one are folded first.
+        watched: numbers of partitions whose alerts a subscriber waits for. Records that may raise one are
+            folded first.
         aside: runs functions that read held totals, HOLDS_MAX at once, in threads that do nothing else.
         check_pages: decides whether the loop may read spilled cells.
         offload: runs what waits for the disk.
@@ -117,7 +120,8 @@ class Folding:
         self._timer: asyncio.TimerHandle | None = None  # of the next slice
         self._awaited_due = False
         self._asked: set[int] = set()  # numbers of partitions that the next awaited slice folds as well
-        # By partition whose reads had to wait for the fold: how many commits more are folded at once, before a read comes.
+        # By partition whose reads had to wait for the fold: how many commits more are folded at once, before
+        # a read comes.
         self._followed: dict[int, int] = {}
         self._unfolded = 0  # events committed since the last slice, without those of awaited partitions
         self._owed = 0  # appended events less folded ones
@@ -157,10 +161,10 @@ class Folding:
     def committed(self, partition: Partition, events: int) -> None:
         """Fold so many events more in a moment, together with what is committed by then.
 
-        That costs less, and mostly nobody waits for it: a read folds what it needs by itself. The partition is folded in the next
-        turn of the loop where reads follow events, as in a program that shows a total after each event; and where somebody waits
-        for alerts, who can't know that there is one. No other is folded with it, as that would cost more than without anybody
-        waiting.
+        That costs less, and mostly nobody waits for it: a read folds what it needs by itself. The partition
+        is folded in the next turn of the loop where reads follow events, as in a program that shows a total
+        after each event; and where somebody waits for alerts, who can't know that there is one. No other is
+        folded with it, as that would cost more than without anybody waiting.
         """
         if self._closed:
             return
@@ -228,8 +232,8 @@ class Folding:
             behind = self._fold_until(partition, deadline) or behind
         if awaited:
             waiting = [partition for partition in waiting if partition not in awaited]
-            # Subscribers get their alerts in the next turn of the loop. The other partitions go on as well, however many
-            # records the awaited ones have.
+            # Subscribers get their alerts in the next turn of the loop. The other partitions go on as well,
+            # however many records the awaited ones have.
             deadline = self._clock.monotonic_ns() + OTHERS_SLICE_NS
         for partition in waiting:
             behind = self._fold_until(partition, deadline) or behind
@@ -240,7 +244,8 @@ class Folding:
     def _awaited_slice(self) -> None:
         self._awaited_due = False
         if self._closed or self._due:
-            return  # a slice of all partitions, which begins with the awaited ones, comes in this turn or the next
+            # a slice of all partitions, which begins with the awaited ones, comes in this turn or the next
+            return
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         behind = False
         for partition in self._awaited_of(self._behind()):
@@ -271,7 +276,8 @@ class Folding:
     def _check_backlog(self) -> None:
         if not self._paused and self.backlog_bytes <= _BACKLOG_SMALL_BYTES:
             return
-        # A partition whose totals are being counted again takes no appends, and must not stop the appends of other partitions.
+        # A partition whose totals are being counted again takes no appends, and must not stop the appends of
+        # other partitions.
         left = sum(
             size + partition.judged.ledger.change_bytes
             for number, partition in self._partitions.items()
@@ -399,20 +405,21 @@ class Folding:
     ) -> AsyncIterator[Callable[[Callable[[], T]], Awaitable[T]]]:
         """Hold a partition's totals: nothing is folded while a thread runs the function that the yielded one is given.
 
-        Values that the block computes before that call are of the same offset, if no other await comes between. See
-        `partition.freezing`.
+        Values that the block computes before that call are of the same offset, if no other await comes
+        between. See `partition.freezing`.
 
         Args:
             partition: whose totals.
-            fold_s: for how many seconds at most committed records are folded first, as others may have held the totals;
-                None: until all are folded.
+            fold_s: for how many seconds at most committed records are folded first, as others may have held
+                the totals; None: until all are folded.
 
         Raises:
             DamagedError: a record on the way there, or a file of totals that it needs, is damaged.
             UnavailableError: the copy was discarded before the block began, or while the thread ran.
         """
         async with partition.hold.taken():
-            # First without a thread, as that may take long where a copy is far behind; with the thread, the rest.
+            # First without a thread, as that may take long where a copy is far behind; with the thread, the
+            # rest.
             await self._fold_first(partition, fold_s)
             async with self._slots:
                 await self._fold_first(partition, fold_s)
@@ -461,7 +468,10 @@ class Folding:
     # ------------------------------------------------------------ promotion
 
     def promote(self, partition: Partition, then: Callable[[], None]) -> None:
-        """Bring the judge to the log's end, in slices, then call `then`. Until then nobody may write to the log."""
+        """Bring the judge to the log's end, in slices, then call `then`.
+
+        Until then nobody may write to the log.
+        """
         self._promoting[partition.partition] = then
         if not self._promote(self._clock.monotonic_ns() + FOLD_SLICE_NS):
             return

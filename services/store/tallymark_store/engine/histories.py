@@ -1,17 +1,21 @@
 """Starts a new history of a partition's log when its data may have been restored to an earlier state.
 
-Other systems may have seen alerts and seals from the lost tail of such a log: receivers deduplicate alerts by id, and subscribers
-have saved positions. A leader therefore writes a `BeginHistory` record before it accepts its first event if:
+Other systems may have seen alerts and seals from the lost tail of such a log: receivers deduplicate alerts by
+id, and subscribers have saved positions. A leader therefore writes a `BeginHistory` record before it accepts
+its first event if:
 
-- **the file RESTORED exists**. `tallymark cluster restore` creates it, and an operator may create it after a manual restore. The
-  store creates it if the coordinator recorded a later start of this node than the disk did. An operator has to end such a
-  restore. Until then, periods that were open at the end of the log are not sealed;
-- **the store hosts the coordinator itself** and has the only replica. Nothing outside the data directory could reveal that it was
-  restored from an earlier copy, so every start counts as a restore;
-- **the epoch base was raised** after the last such record: the coordinator was restored, and knows nothing of later starts.
+- **the file RESTORED exists**. `tallymark cluster restore` creates it, and an operator may create it after a
+  manual restore. The store creates it if the coordinator recorded a later start of this node than the disk
+  did. An operator has to end such a restore. Until then, periods that were open at the end of the log are not
+  sealed;
+- **the store hosts the coordinator itself** and has the only replica. Nothing outside the data directory
+  could reveal that it was restored from an earlier copy, so every start counts as a restore;
+- **the epoch base was raised** after the last such record: the coordinator was restored, and knows nothing of
+  later starts.
 
-An empty log has no alerts that could be duplicated. RESTORED remains until the records of all partitions are committed. It contains
-the name of the new history, which lets a restart after a crash recognise the records that were already written.
+An empty log has no alerts that could be duplicated. RESTORED remains until the records of all partitions are
+committed. It contains the name of the new history, which lets a restart after a crash recognise the records
+that were already written.
 """
 
 from __future__ import annotations
@@ -80,14 +84,17 @@ def read(disk: Disk) -> Restored | None:
         return msgspec.json.decode(data, type=Restored) if data.strip() else Restored()
     except msgspec.DecodeError as error:
         raise UnavailableError(
-            f"the store's file {NAME} is invalid: {error}; empty the file if the data directory was restored, otherwise "
+            f"the store's file {NAME} is invalid: {error}; empty the file if the data directory was "
+            "restored, otherwise "
             "remove it",
             retriable=False,
         ) from error
 
 
 class Histories:
-    """Decides which partitions begin a new history. Made at the start, before anything is written to the logs.
+    """Decides which partitions begin a new history.
+
+    Made at the start, before anything is written to the logs.
 
     Args:
         disk: the store's folder.

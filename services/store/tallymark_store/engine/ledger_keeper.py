@@ -1,8 +1,8 @@
 """The leader's work for tracking monthly usage and overage: stores postings and recounts, and starts the account reviews that are due.
 
-Postings directly follow the record that causes them, so both are synced together. A timer writes whatever had to wait for space, for
-a metric or for a new leader, and whatever becomes due with time alone. The timer runs only while this store leads a partition with
-features.
+Postings directly follow the record that causes them, so both are synced together. A timer writes whatever had
+to wait for space, for a metric or for a new leader, and whatever becomes due with time alone. The timer runs
+only while this store leads a partition with features.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ _EARLY_WORK: Final = 2_000  # `Replay.work` of these recounts, in all partitions
 _URGENT_MAX: Final = 200  # recounts right behind one record
 _URGENT_WORK: Final = 3_000  # `Replay.work` of these recounts: about a tenth of a second
 _BRIEF_WORK: Final = 300  # `Replay.work` of the recounts that a take or a check makes without giving way
-# The same in each attempt of `wait_exact`. It rises, since late events may arrive whenever a caller gives way.
+# The same in each attempt of `wait_exact`. It rises, since late events may arrive whenever a caller gives
+# way.
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
 _REST_FACTOR: Final = 4  # a chain rests for so many times as long as its recount took
 _REST_S_MAX: Final = 2.0
@@ -72,7 +73,8 @@ class LedgerKeeper:
 
     Attributes:
         recounts_due: is set when some account may be due for a recount.
-        catch_up: makes long recounts. `LedgerRecounts` puts its own here, which gives way and reads raw events.
+        catch_up: makes long recounts. `LedgerRecounts` puts its own here, which gives way and reads raw
+            events.
     """
 
     def __init__(self, store: Store) -> None:
@@ -89,8 +91,8 @@ class LedgerKeeper:
     def post(self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False) -> None:
         """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
 
-        `offset` is that of the record if it has events. A few of their accounts are recounted at once as well.
-        Recounts that would hold the loop for long are left to the background, or to `wait_exact`.
+        `offset` is that of the record if it has events. A few of their accounts are recounted at once as
+        well. Recounts that would hold the loop for long are left to the background, or to `wait_exact`.
         """
         ledger = partition.judged.ledger
         urgent, ledger.urgent = list(islice(ledger.urgent, None if are_all_urgent else _URGENT_MAX)), {}
@@ -110,7 +112,9 @@ class LedgerKeeper:
         self.post(partition)
 
     def recount_briefly(self, partition: Partition, chains: Sequence[Chain], work: int = _BRIEF_WORK) -> bool:
-        """Write the due recounts of some chains, if they need at most some work. Return whether none is due now.
+        """Write the due recounts of some chains, if they need at most some work.
+
+        Return whether none is due now.
 
         Raises:
             TallymarkError: there is no room, or no leadership.
@@ -130,8 +134,8 @@ class LedgerKeeper:
     ) -> None:
         """Wait until no recount of some chains is due. That holds until the caller's next `await`.
 
-        After a long recount, its chain **rests**: an account that makes recounts due all the time leaves most of
-        the loop's time to the others.
+        After a long recount, its chain **rests**: an account that makes recounts due all the time leaves most
+        of the loop's time to the others.
 
         Raises:
             BackpressureError: a chain rests, and the caller may not wait for that.
@@ -166,7 +170,8 @@ class LedgerKeeper:
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
         """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few short ones.
 
-        The `urgent` ones are left out. They are recounted anyway, as after a void, and that must not make their next late event wait.
+        The `urgent` ones are left out. They are recounted anyway, as after a void, and that must not make
+        their next late event wait.
         """
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         while recent and next(iter(recent.values())) <= now_s - RECOUNT_INTERVAL_S:
@@ -217,9 +222,9 @@ class LedgerKeeper:
     ) -> Recounted:
         """Recount those of some accounts' features that are due, and store all postings.
 
-        No recount begins once their `Replay.work` has reached `work`. Only the recounts of the `loaded` chains read month
-        records. The other arguments are those of `replay`; `measured` goes by account. With `last_month`, the chains shed
-        their months though no recount is due. Raises TallymarkError.
+        No recount begins once their `Replay.work` has reached `work`. Only the recounts of the `loaded`
+        chains read month records. The other arguments are those of `replay`; `measured` goes by account. With
+        `last_month`, the chains shed their months though no recount is due. Raises TallymarkError.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.learn(partition.judged.schemas)

@@ -39,7 +39,10 @@ async def append_own(
     *,
     is_restricted: bool = False,
 ) -> Appended:
-    """Store a partition's payload as if a gateway had sent it. `is_restricted` as in `OwnAppend`. Raises as the leader answers."""
+    """Store a partition's payload as if a gateway had sent it.
+
+    `is_restricted` as in `OwnAppend`. Raises as the leader answers.
+    """
     request = OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
     request.is_restricted = is_restricted
     store.appends.take_own(request)
@@ -58,7 +61,9 @@ class OwnEvents:
     async def store(
         self, partition: Partition, events: Sequence[Event], *, is_restricted: bool = False
     ) -> dict[int, Reason]:
-        """Store events of one account in one record, or none of them if one is rejected. Return by index why events were not stored.
+        """Store events of one account in one record, or none of them if one is rejected.
+
+        Return by index why events were not stored.
 
         Raises:
             InvalidRequestError: an event can't be encoded.
@@ -113,7 +118,8 @@ class OwnAppend:
     """An append that the leader asks itself for.
 
     Attributes:
-        is_restricted: whether full memory may refuse its events. It doesn't refuse a correction, which could not be finished then.
+        is_restricted: whether full memory may refuse its events. It doesn't refuse a correction, which could
+            not be finished then.
     """
 
     is_restricted = False

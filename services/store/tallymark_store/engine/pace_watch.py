@@ -1,7 +1,7 @@
 """The leader's passes over the accounts of features with `alert_on_pace` (ADR 57).
 
-A pass reads a slice of accounts in each turn of the loop. It leaves out the accounts without usage in their running
-window, and those whose recount is due: a later pass finds them.
+A pass reads a slice of accounts in each turn of the loop. It leaves out the accounts without usage in their
+running window, and those whose recount is due: a later pass finds them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ class PaceWatch:
 
     Args:
         led: returns the partitions that the store leads.
-        write: appends a record and its postings. It raises TallymarkError if the store leads the partition no longer.
+        write: appends a record and its postings. It raises TallymarkError if the store leads the partition no
+            longer.
         estimates: of the store.
         clock: tells the present.
     """

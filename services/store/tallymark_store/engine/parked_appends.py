@@ -1,9 +1,11 @@
 """Appends that are set aside while a thread waits for the disk, and the later appends of the same producers.
 
-The thread reads the blocks of their event ids, or prepares the log's next segment. A parked append isn't judged yet, and has
-changed nothing. Appends of other producers pass it: they have no order with it, and their callers shouldn't wait for its disk.
+The thread reads the blocks of their event ids, or prepares the log's next segment. A parked append isn't
+judged yet, and has changed nothing. Appends of other producers pass it: they have no order with it, and their
+callers shouldn't wait for its disk.
 
-Each iteration of the event loop resumes one append. The parts of a resent batch are ready at the same time, and take milliseconds each.
+Each iteration of the event loop resumes one append. The parts of a resent batch are ready at the same time,
+and take milliseconds each.
 """
 
 from __future__ import annotations
@@ -35,7 +37,8 @@ class ParkedAppends:
         run: runs a coroutine until the store stops.
 
     Attributes:
-        by_partition: the appends in the order of their arrival; only partitions that have some. Only to be read.
+        by_partition: the appends in the order of their arrival; only partitions that have some. Only to be
+            read.
     """
 
     def __init__(self, offload: Offload, run: Callable[[Coroutine[None, None, None]], None]) -> None:
@@ -62,7 +65,8 @@ class ParkedAppends:
             request: the append.
             producers: of its chunks.
             wait: for a thread; None if it isn't known yet whether the append needs the disk.
-            resume: judges or refuses the append, and is told whether a thread has waited. If not, it may raise `WouldWaitError`.
+            resume: judges or refuses the append, and is told whether a thread has waited. If not, it may
+                raise `WouldWaitError`.
 
         Raises:
             BackpressureError: too many appends are parked.

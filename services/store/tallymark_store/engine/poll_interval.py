@@ -1,6 +1,7 @@
 """Sets how often a store polls its partitions for work that is due.
 
-Each poll visits every partition. An idle store polls less often the more partitions it has, so its idle CPU use stays constant.
+Each poll visits every partition. An idle store polls less often the more partitions it has, so its idle CPU
+use stays constant.
 """
 
 from __future__ import annotations

@@ -31,7 +31,10 @@ class Threads(Protocol):
         ...
 
     def wake(self, *, is_alone: bool = False) -> None:
-        """Sync what was appended. `is_alone`: the loop has nobody else to serve, so it may wait for the disk."""
+        """Sync what was appended.
+
+        `is_alone`: the loop has nobody else to serve, so it may wait for the disk.
+        """
         ...
 
     def close(self) -> None:
@@ -60,12 +63,13 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     report: Callable[[str], None]  # takes sentences for the operator: what lasts long, or needs attention
     threads: ThreadsFactory = WalThreads  # write and sync the log
     offload: Offload = asyncio.to_thread  # runs functions that wait for the disk
-    # Runs functions that read totals while the fold waits for them (`partition.freezing`), or that wait for the archive's
-    # home; None: in threads of their own.
+    # Runs functions that read totals while the fold waits for them (`partition.freezing`), or that wait for
+    # the archive's home; None: in threads of their own.
     aside: Offload | None = None
     check_pages: PageCheck = check_loaded  # decides whether the loop may read pages of mapped files
     pause_reading: Callable[[bool], None] = lambda _: None  # True: clients must wait; False: no longer
-    # Makes a connection for the lease alone, which a thread then renews; None: the event loop renews the lease.
+    # Makes a connection for the lease alone, which a thread then renews; None: the event loop renews the
+    # lease.
     lease_coordinator: Callable[[], Coordinator] | None = None
     mark: str = ""  # this node's; see `catalog.Node`
     secrets: Callable[[], Sequence[str]] = tuple  # returns the cluster secrets, the one that encrypts first
@@ -73,7 +77,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
     recovery_threads: int = 1  # load partitions side by side
     hosts_coordinator: bool = False  # whether the coordinator's state lies in the same data directory
-    # Returns the memory that the process or its container uses, and the memory that there is; 0: not known. It reads files.
+    # Returns the memory that the process or its container uses, and the memory that there is; 0: not known.
+    # It reads files.
     machine_memory: Callable[[], tuple[int, int]] = lambda: (0, 0)
     moving: Moving = STAYING  # says when the cluster is closed for a move
 

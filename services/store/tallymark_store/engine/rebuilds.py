@@ -1,12 +1,14 @@
 """Rebuilds a partition's totals from the log while the store is running, after one of their files is found damaged.
 
-Cold cells and alert records are spilled to files (`checkpoints.spiller`), and each block is verified when it is read. If a block is
-damaged, the partition is normally recovered from other replicas. A sole replica has only its log. If that log goes back to the
-partition's first record, a thread folds all of it again, and the new totals replace the old ones. In the meantime, calls to the
-partition fail with a retriable error that gives the reason.
+Cold cells and alert records are spilled to files (`checkpoints.spiller`), and each block is verified when it
+is read. If a block is damaged, the partition is normally recovered from other replicas. A sole replica has
+only its log. If that log goes back to the partition's first record, a thread folds all of it again, and the
+new totals replace the old ones. In the meantime, calls to the partition fail with a retriable error that
+gives the reason.
 
-The current checkpoint is abandoned first. A restart verifies only a few blocks, so it would treat that checkpoint as intact, and
-the next checkpoint might drop the log. The log is kept until a checkpoint contains the new totals (`Partition.needs_log`).
+The current checkpoint is abandoned first. A restart verifies only a few blocks, so it would treat that
+checkpoint as intact, and the next checkpoint might drop the log. The log is kept until a checkpoint contains
+the new totals (`Partition.needs_log`).
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """The driver of a store: owns the partitions and their log, and handles the start and end of each leadership.
 
-Everything except log writes runs on the event loop. Slices of work are short, so that reads and lease renewals can run between
-them. `appends` is the write path for events, `control_records` writes all other records, `fold_scheduler` applies the log to the
-totals, and `replication.driver` runs the replicas.
+Everything except log writes runs on the event loop. Slices of work are short, so that reads and lease
+renewals can run between them. `appends` is the write path for events, `control_records` writes all other
+records, `fold_scheduler` applies the log to the totals, and `replication.driver` runs the replicas.
 
-An append waits until the events in its response are committed. A read waits until the fold reaches the high watermark as of the
-read's arrival.
+An append waits until the events in its response are committed. A read waits until the fold reaches the high
+watermark as of the read's arrival.
 """
 
 from __future__ import annotations
@@ -49,8 +49,10 @@ FILE_WAY_OUT = (
     "stop the server, and replace the file with the object in your backup whose name ends in the same way"
 )
 WAY_OUT = (
-    "the files on disk were left unchanged. A partition with replicas on other stores recovers from them automatically; if this is "
-    "the only replica, restore the whole data directory from a backup. Until then the partition is unavailable"
+    "the files on disk were left unchanged. A partition with replicas on other stores recovers from them "
+    "automatically; if this is "
+    "the only replica, restore the whole data directory from a backup. Until then the partition is "
+    "unavailable"
 )
 
 
@@ -95,7 +97,8 @@ class Store:
         config: of the replicas.
         keys: takes requests for leader keys.
         checkpoints: discards the checkpoints of copies that begin anew.
-        snapshots: returns the sender and installer of snapshots; called once the store runs, as that object needs the store.
+        snapshots: returns the sender and installer of snapshots; called once the store runs, as that object
+            needs the store.
         stopped: set when the log has failed: the process must end.
     """
 
@@ -186,8 +189,8 @@ class Store:
         """Return a partition that this process leads.
 
         Raises:
-            UnavailableError: it does not, the partition's copy here is damaged, or the cluster is closed for a move
-                and `also_closed` isn't set.
+            UnavailableError: it does not, the partition's copy here is damaged, or the cluster is closed for
+                a move and `also_closed` isn't set.
         """
         if self.moving.is_closed and not also_closed:
             raise UnavailableError(self.moving.refusal().message)
@@ -228,8 +231,8 @@ class Store:
     def refuse(self, partition: Partition, error: DamagedError) -> None:
         """Refuse a partition in which a read has found damage; its copy counts for nothing, also after a restart.
 
-        The exception is an only copy with damaged totals: its log has them, and they are counted again (`refolding`).
-        Without that log, a damaged month file fails only the calls that need it.
+        The exception is an only copy with damaged totals: its log has them, and they are counted again
+        (`refolding`). Without that log, a damaged month file fails only the calls that need it.
         """
         if isinstance(error, MonthFileDamagedError) and not self.can_restore(partition):
             self.note_damaged_file(partition, error.file_name, error.message)
@@ -438,7 +441,8 @@ class Store:
         """Wait until everything of a partition below `offset` is committed.
 
         Raises:
-            UnavailableError: the leadership has ended (since `generation`), so these records may never be committed.
+            UnavailableError: the leadership has ended (since `generation`), so these records may never be
+                committed.
         """
         number = partition.partition
         if generation is None:

@@ -1,7 +1,7 @@
 """A store's counters, and the log message for each change of leadership.
 
-`telemetry` reads the counters. They count the events that this process judged as leader. Figures about a partition's content are
-read from the partition itself.
+`telemetry` reads the counters. They count the events that this process judged as leader. Figures about a
+partition's content are read from the partition itself.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ class StoreCounters:
     Attributes:
         appends: payloads that were judged.
         stored: events that were accepted into the log.
-        outcomes: other events, by `Reason`; REPEAT counts the events of repeated chunks, which are not judged again.
+        outcomes: other events, by `Reason`; REPEAT counts the events of repeated chunks, which are not judged
+            again.
         leadership: changes of leadership at this node, by partition and change.
     """
 

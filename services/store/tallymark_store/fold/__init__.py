@@ -19,7 +19,8 @@ Functions that read or move the totals of a `Fold`:
     erased, erased_values          the erased accounts; removing their text from the dimensions
     retention                      deleting the months before a horizon
     cold_units, spilled_copies     spilling cold totals to files; reading spilled totals
-    cell_months, cell_floors       the months and ages by which totals spill; deleting the totals of ended time
+    cell_months, cell_floors       the months and ages by which totals spill; deleting the totals of ended
+                                   time
 
 Data structures:
 

@@ -135,9 +135,9 @@ def day_rows(
 ) -> DayRows:
     """Merge the day cells of the days that begin in [day_start_from, day_start_to).
 
-    Both bounds are starts of days of the metric's zone. `selection` comes from `Dimensions.selection`, `group_by` has positions
-    of dimensions in the order of the rows' groups. COUNT_UNIQUE has no day cells. With `LEVEL_START` for both
-    bounds, the level cells are merged.
+    Both bounds are starts of days of the metric's zone. `selection` comes from `Dimensions.selection`,
+    `group_by` has positions of dimensions in the order of the rows' groups. COUNT_UNIQUE has no day cells.
+    With `LEVEL_START` for both bounds, the level cells are merged.
     """
     counted = aggregation(fold.schemas, slot)
     assert not counted.counts_distinct, "sets have no day cells"
@@ -155,7 +155,10 @@ def day_rows(
 def group_rows(
     fold: Fold, account: int, slot: int, starts: tuple[int, int], group_by: list[int]
 ) -> list[Row] | None:
-    """Return `day_rows` as the rows of an answer, in no order; None if a day has overflowed. Raises DamagedError."""
+    """Return `day_rows` as the rows of an answer, in no order; None if a day has overflowed.
+
+    Raises DamagedError.
+    """
     merged = merged_days(fold, account, slot, starts, None, group_by, per_day=False)
     combos = merged[:, Merged.COMBINATION]
     if -1 in combos.tolist():

@@ -1,9 +1,10 @@
 """A partition's adjustments: open ones in memory, and settled ones as month records (ADR 36).
 
-A settled adjustment never changes. It has a record in each month under which a reader looks for it: that of its creation for lists,
-that of its line for reviews, and that of the bill that has settled it.
+A settled adjustment never changes. It has a record in each month under which a reader looks for it: that of
+its creation for lists, that of its line for reviews, and that of the bill that has settled it.
 
-A log of rules 12 has no month records. Its settled adjustments stay in memory, until the leader has them shed.
+A log of rules 12 has no month records. Its settled adjustments stay in memory, until the leader has them
+shed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ class _Record(msgspec.Struct, array_like=True, gc=False):
     """A settled adjustment, as it is once its account is erased."""
 
     line: AdjustmentLine
-    # When the correction was created that is its cause, if that was made for this account; the line then lacks its name.
+    # When the correction was created that is its cause, if that was made for this account; the line then
+    # lacks its name.
     correction_ns: int | None
 
 
@@ -82,7 +84,10 @@ class Adjustments:
     # ------------------------------------------------------------ changes by the log
 
     def add(self, lines: Iterable[AdjustmentLine], place: tuple[int, int], append_ns: int) -> None:
-        """Add the adjustments of a record, and give them ids. `place` is the record's partition and offset."""
+        """Add the adjustments of a record, and give them ids.
+
+        `place` is the record's partition and offset.
+        """
         settled = []
         for number, line in enumerate(lines):
             name, settled_ns = f"{place[0]}-{place[1]}-{number}", append_ns if line.settlement else 0
@@ -102,7 +107,10 @@ class Adjustments:
     def settle(
         self, bills: Mapping[str, tuple[int, int] | None], settlement: Settlement, append_ns: int
     ) -> None:
-        """Settle those of some adjustments that are open. `bills` has by id the account and the end of the settling bill, if any."""
+        """Settle those of some adjustments that are open.
+
+        `bills` has by id the account and the end of the settling bill, if any.
+        """
         ids = []
         for name, bill in bills.items():
             uid, known = self._corrections.adjustments.get(name, (0, None))
@@ -183,7 +191,10 @@ class Adjustments:
         )  # fmt: skip
 
     def of(self, account: int, months: Iterable[int] = ()) -> list[AdjustmentLine]:
-        """Return an account's adjustments that memory or the records of some months have, the oldest first. Load these first."""
+        """Return an account's adjustments that memory or the records of some months have, the oldest first.
+
+        Load these first.
+        """
         found = {name: self.in_memory(name) for name in self.by_account.get(account, ())}
         for month in months:
             found |= {line.id: line for line in self.recorded(month, account)}

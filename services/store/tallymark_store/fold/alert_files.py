@@ -1,8 +1,8 @@
 """The file format for a partition's oldest alert records, which are spilled by age, or when memory is short.
 
-The module is pure: it reads a file from mapped bytes and returns the buffers of a new file, which `checkpoints.spilled_files`
-writes to disk. Records are immutable and in log order, so a file covers a range of positions, and consecutive files have no gap
-between them::
+The module is pure: it reads a file from mapped bytes and returns the buffers of a new file, which
+`checkpoints.spilled_files` writes to disk. Records are immutable and in log order, so a file covers a range
+of positions, and consecutive files have no gap between them::
 
     0   8 bytes  magic "TMKALERT"         40  i64  append time of the last record
     8   u32      version                  48  u32  CRC-32C of the checksums
@@ -56,7 +56,9 @@ class AlertFile:
     """
 
     def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped. `read` reads them without the mapping.
+        """Open a file by its bytes, which must stay unchanged and mapped.
+
+        `read` reads them without the mapping.
 
         Raises:
             SpilledFileError: the file is damaged, or belongs to another version or partition.

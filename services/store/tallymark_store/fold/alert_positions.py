@@ -1,17 +1,19 @@
 """Assigns positions and names to a partition's alert records, including after a restore.
 
-The fold counts its alert records from 0, which gives each record its **number**. Subscribers track **positions**. Number and
-position are equal until the log begins a new **history**, which happens when an earlier state of the log is restored. The alerts
-raised in the lost part of the old history are unknown here, but subscribers may have seen them and saved positions after them.
-A new history therefore
+The fold counts its alert records from 0, which gives each record its **number**. Subscribers track
+**positions**. Number and position are equal until the log begins a new **history**, which happens when an
+earlier state of the log is restored. The alerts raised in the lost part of the old history are unknown here,
+but subscribers may have seen them and saved positions after them. A new history therefore
 
-- begins at a position above any that the old history can have reached. No record ever has a position in the gap, and a saved
-  position in the gap refers to the new history's first record;
-- has a random name, which is part of its alerts' ids, so that they differ from the ids of lost alerts at the same offsets.
+- begins at a position above any that the old history can have reached. No record ever has a position in the
+  gap, and a saved position in the gap refers to the new history's first record;
+- has a random name, which is part of its alerts' ids, so that they differ from the ids of lost alerts at the
+  same offsets.
 
-The first position comes from the clock: `POSITIONS_PER_S` for each second since 1970, at nanosecond resolution. That rate is higher
-than the rate at which a partition can raise alerts, so no knowledge is needed of the lost alerts or of other clusters restored from
-the same backup. Positions stay below 2^53 until 2106, so any language can read them from JSON without losing precision.
+The first position comes from the clock: `POSITIONS_PER_S` for each second since 1970, at nanosecond
+resolution. That rate is higher than the rate at which a partition can raise alerts, so no knowledge is needed
+of the lost alerts or of other clusters restored from the same backup. Positions stay below 2^53 until 2106,
+so any language can read them from JSON without losing precision.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class AlertPositions:
     """The positions of one partition's alert records; see the module's docstring.
 
     Attributes:
-        starts: the starts of the present history and of all that have records, ascending, without the first history.
+        starts: the starts of the present history and of all that have records, ascending, without the first
+            history.
     """
 
     __slots__ = ("starts",)
@@ -85,7 +88,10 @@ class AlertPositions:
         return min(number, self.starts[at].number) if at < len(self.starts) else number
 
     def run_end(self, number: int, count: int) -> int:
-        """Return the end (exclusive) of the run of positions without a gap that holds a record. `count`: all records."""
+        """Return the end (exclusive) of the run of positions without a gap that holds a record.
+
+        `count`: all records.
+        """
         at = bisect_right(self.starts, number, key=_number)
         return self.starts[at].number if at < len(self.starts) else count
 

@@ -1,7 +1,7 @@
 """Stores a partition's alert records: the newest in memory, older records in files.
 
-A record is identified by its **number**, counted from the first record. `alert_positions` maps the number to the position that
-subscribers see. Records are immutable and in log order.
+A record is identified by its **number**, counted from the first record. `alert_positions` maps the number to
+the position that subscribers see. Records are immutable and in log order.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class AlertRecords:
     Attributes:
         files: the files of the records before those in memory.
         positions: the positions of all records.
-        first: the number of the first record that retention has kept. Files and memory may still have earlier records.
+        first: the number of the first record that retention has kept. Files and memory may still have earlier
+            records.
     """
 
     def __init__(
@@ -99,9 +100,10 @@ class AlertRecords:
         return self._table[:count]
 
     def drop_before(self, time_ns: int) -> None:
-        """Delete the records raised before an instant. Call it while the fold applies a record. Raises DamagedError.
+        """Delete the records raised before an instant.
 
-        A file is read only if it has records on both sides of the instant. The files go when months are next spilled by age.
+        Call it while the fold applies a record. Raises DamagedError. A file is read only if it has records on
+        both sides of the instant. The files go when months are next spilled by age.
         """
         assert not self._state.held, HELD
         self.first = self.at_time(time_ns)
@@ -272,7 +274,10 @@ class AlertRecords:
 
 
 def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
-    """Return the mark of a feature's alert as a threshold, and `AlertRecord.standing`. The core's `record_feature_alert` has the row."""
+    """Return the mark of a feature's alert as a threshold, and `AlertRecord.standing`.
+
+    The core's `record_feature_alert` has the row.
+    """
     mark = row[Alert.FIRST_MULTIPLE_LO]
     included, left = (
         UNLIMITED if amount == limits.VALUE_MAX else amount

@@ -1,6 +1,7 @@
 """Marks the accounts whose closed bills a change may affect, so that a review compares those bills with current totals (ADR 36).
 
-A mark is a hint: an unnecessary mark only costs a review that finds nothing. Offsets show whether a review has seen a mark's cause.
+A mark is a hint: an unnecessary mark only costs a review that finds nothing. Offsets show whether a review
+has seen a mark's cause.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Encodes closed bills: as compressed pages for the log, and as month records (ADR 36).
 
-The values of free dimensions are stored separately from their bill, so that an erasure can remove them without touching any quantity.
+The values of free dimensions are stored separately from their bill, so that an erasure can remove them
+without touching any quantity.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The billing days and time zones of a partition's accounts, with one row for each time they were set.
 
-Rows are append-only and carry the offset of their record, so the rows of uncommitted records come last. A partition keeps two
-instances: one in the ledger, at the judge's offset, and one in the fold. For an account with a billing day, the fold keeps a cell
-per billing month in addition to the cells of the metric's calendar.
+Rows are append-only and carry the offset of their record, so the rows of uncommitted records come last. A
+partition keeps two instances: one in the ledger, at the judge's offset, and one in the fold. For an account
+with a billing day, the fold keeps a cell per billing month in addition to the cells of the metric's calendar.
 """
 
 from __future__ import annotations
@@ -160,7 +160,10 @@ class Billings:
         set_ns: int,
         clock_ns: int = 0,
     ) -> None:
-        """Take in the `SetBilling` at an offset. Raises RemoteProtocolError where it names a zone that the log lacks."""
+        """Take in the `SetBilling` at an offset.
+
+        Raises RemoteProtocolError where it names a zone that the log lacks.
+        """
         if isinstance(zone, ZoneTable):
             self._zones.append((offset, zone))
             zone = len(self._zones) - 1
@@ -230,7 +233,10 @@ class Billings:
         )
 
     def load(self, parts: Mapping[str, Any]) -> None:
-        """Take the parts of a checkpoint. Raises ValueError or msgspec.DecodeError where they don't fit together."""
+        """Take the parts of a checkpoint.
+
+        Raises ValueError or msgspec.DecodeError where they don't fit together.
+        """
         if "ledger.billings" not in parts:
             return
         rows = np.asarray(parts["ledger.billings"])

@@ -44,7 +44,10 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Bills(msgspec.Struct):
-    """What a fold keeps of bills in memory. `Corrections.adjustments` has the adjustments that these ids name."""
+    """What a fold keeps of bills in memory.
+
+    `Corrections.adjustments` has the adjustments that these ids name.
+    """
 
     closed: ClosedBills = msgspec.field(default_factory=ClosedBills)
     marks: Marks = msgspec.field(default_factory=Marks)
@@ -118,14 +121,20 @@ class Bills(msgspec.Struct):
     def _mark_again(
         self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
     ) -> None:
-        """Mark what may have changed between the read of bills and their closing. Of joined accounts, that isn't known here."""
+        """Mark what may have changed between the read of bills and their closing.
+
+        Of joined accounts, that isn't known here.
+        """
         since_ns = max(month_bounds(change.month).start_ns - _LONGEST_NS, 0)
         self.marks.mark_again([None, *accounts], as_of, since_ns, offset)
         for account in change.joined:
             self.marks.mark(account, Mark(since_ns, TIME_END_NS), offset, is_effect=True)
 
     def take_step(self, step: Step, offset: int, until_ns: int) -> None:
-        """Mark the accounts of a correction's step, if it reaches into closed lines. `until_ns` as in `Marks.mark`."""
+        """Mark the accounts of a correction's step, if it reaches into closed lines.
+
+        `until_ns` as in `Marks.mark`.
+        """
         for account, uid, first_ns, last_ns in step.awaited:
             mark = Mark(first_ns, first_ns, True, step.terms.name, step.is_revert)
             self.awaited.setdefault(account, []).append(Awaited(uid, last_ns, mark))
@@ -149,7 +158,10 @@ class Bills(msgspec.Struct):
     def share(
         self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
     ) -> Bills:
-        """Return the bills of some accounts, whose adjustments have some ids. `is_own` says of each account whether it is one of them."""
+        """Return the bills of some accounts, whose adjustments have some ids.
+
+        `is_own` says of each account whether it is one of them.
+        """
 
         def own(by_account: dict[int, T]) -> dict[int, T]:
             accounts = np.fromiter(by_account, np.uint64, len(by_account))

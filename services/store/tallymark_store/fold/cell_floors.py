@@ -1,9 +1,9 @@
 """Deletes the cells of ended time, for retention.
 
-Each metric has **floors**: the lowest starts of its days, periods and own months that are kept. They are a pure function of the
-log. Raising them removes the units below from memory, and hides those in files, so every replica loses the same units at the
-same offset, whatever it has spilled. `checkpoints.spill_merger` removes the hidden units from files later; until then they count
-as spilled cells.
+Each metric has **floors**: the lowest starts of its days, periods and own months that are kept. They are a
+pure function of the log. Raising them removes the units below from memory, and hides those in files, so every
+replica loses the same units at the same offset, whatever it has spilled. `checkpoints.spill_merger` removes
+the hidden units from files later; until then they count as spilled cells.
 
 A unit that an event makes below the floors never goes to a file, and stays until the floors rise again.
 """
@@ -33,7 +33,8 @@ _HIGHEST: Final = 2**63 - 1
 def drop_cells(state: FoldState, schemas: SchemaTable, cutoffs: Mapping[int, tuple[int, int]]) -> None:
     """Delete the days and periods that have ended by some instants, with their sets and thresholds.
 
-    Call it while the fold applies a record. An own month goes if it began more than 35 days before the instant.
+    Call it while the fold applies a record. An own month goes if it began more than 35 days before the
+    instant.
 
     Args:
         state: the totals.

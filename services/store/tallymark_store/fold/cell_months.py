@@ -1,10 +1,12 @@
 """The months by which files of cells are kept apart, and the ages at which cells leave memory.
 
-A unit belongs to the UTC month in which it starts. Days, periods and the own months of accounts are kept apart, because they
-leave memory, and are deleted, at different times. A **month key** names one of these three kinds in one month. Keys ascend as the
-core expects files: days before periods, and each by their starts. An own month's start is negative (`billings.OWN_MONTH`).
+A unit belongs to the UTC month in which it starts. Days, periods and the own months of accounts are kept
+apart, because they leave memory, and are deleted, at different times. A **month key** names one of these
+three kinds in one month. Keys ascend as the core expects files: days before periods, and each by their
+starts. An own month's start is negative (`billings.OWN_MONTH`).
 
-All times before 2000 count as one month, and so do all times from 2100 on. That bounds the number of a partition's files.
+All times before 2000 count as one month, and so do all times from 2100 on. That bounds the number of a
+partition's files.
 """
 
 from __future__ import annotations
@@ -59,7 +61,10 @@ def month_start(time_ns: int) -> int:
 
 
 class Ages(msgspec.Struct, frozen=True):
-    """How long after a month's end its data stays in memory. A month leaves as a whole, so its file is written once."""
+    """How long after a month's end its data stays in memory.
+
+    A month leaves as a whole, so its file is written once.
+    """
 
     days_ns: int = 7 * DAY_NS  # most late events, and the month's closing, have come by then
     periods_ns: int = 35 * DAY_NS  # also for sets, thresholds and alert records

@@ -24,7 +24,10 @@ _AGGREGATIONS = {int(agg): aggregation_of(agg) for agg in AggType}
 
 
 class ChangeStats(Stats, frozen=True, gc=False):
-    """The statistics of changes of an amount. They stay within a store, which makes totals of them (`queries.held_amounts`)."""
+    """The statistics of changes of an amount.
+
+    They stay within a store, which makes totals of them (`queries.held_amounts`).
+    """
 
     moment: int = 0  # the sum of value times event time
 

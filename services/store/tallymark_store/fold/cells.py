@@ -12,28 +12,28 @@ A cell is 96 bytes (twelve 64-bit words). Cells are stored in one dense array in
 
 This is `tm_cell` in the core. An `Index` finds a cell by a hash of words 0 to 2.
 
-A **period cell** has the combination PERIOD. Its last word holds threshold state. In the low half, bits 0 to 7 and 16 to 31 record
-which thresholds have fired, and bits 8 to 15 hold the number of thresholds in the cell's threshold row. The high half is one plus
-the position of that row. In a period cell of a COUNT_UNIQUE metric, `count` is the number of operations and `sum` is the number of
-members.
+A **period cell** has the combination PERIOD. Its last word holds threshold state. In the low half, bits 0 to
+7 and 16 to 31 record which thresholds have fired, and bits 8 to 15 hold the number of thresholds in the
+cell's threshold row. The high half is one plus the position of that row. In a period cell of a COUNT_UNIQUE
+metric, `count` is the number of operations and `sum` is the number of members.
 
-A **day cell** has the combination's number (0 for metrics without dimensions). The first cell for an account, metric and day is the
-**head** of a chain that links all combinations of that day through `next` (one plus a row number). The head's aux holds the flag
-HEAD, the length of the chain, and the flag OVERFLOW if a combination was refused because the chain was full. If the metric has
-dimensions, the head has a second index entry under the combination HEAD_KEY, so that a query can read a day without knowing its
-combinations.
+A **day cell** has the combination's number (0 for metrics without dimensions). The first cell for an account,
+metric and day is the **head** of a chain that links all combinations of that day through `next` (one plus a
+row number). The head's aux holds the flag HEAD, the length of the chain, and the flag OVERFLOW if a
+combination was refused because the chain was full. If the metric has dimensions, the head has a second index
+entry under the combination HEAD_KEY, so that a query can read a day without knowing its combinations.
 
 A cell remains, with a count of 0, when corrections remove all of its events.
 
-A metric over time stores its **moment** in words 6 to 8: the 192-bit sum of value times event time. Word 9 is an event time. A
-period cell of such a metric may hold only threshold state and no events.
+A metric over time stores its **moment** in words 6 to 8: the 192-bit sum of value times event time. Word 9 is
+an event time. A period cell of such a metric may hold only threshold state and no events.
 
 A **level cell** has the start `LEVEL_START`: see `level_cells`.
 
 COUNT ignores the value: its cells use only words 0 to 3, 9, 10 and 11.
 
-Spilling a cell to a file (see `units`) **frees** its row: word 2 is FREE, word 0 is one plus the next freed row (0 at the end of
-the list), and the other words are zero.
+Spilling a cell to a file (see `units`) **frees** its row: word 2 is FREE, word 0 is one plus the next freed
+row (0 at the end of the list), and the other words are zero.
 """
 
 from tallymark_core.layouts import Cell

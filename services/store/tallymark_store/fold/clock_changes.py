@@ -1,16 +1,18 @@
 """Computes cell boundaries after a government changes a time zone's rules.
 
-An event's cell is found by the start of its day or period, and cells are never recounted. A boundary is therefore fixed as soon as
-an event may lie after it, and only later boundaries follow the new rules. For example, America/Vancouver did not put its clocks
-back in November 2026, and the log learned the new rules on 20 December::
+An event's cell is found by the start of its day or period, and cells are never recounted. A boundary is
+therefore fixed as soon as an event may lie after it, and only later boundaries follow the new rules. For
+example, America/Vancouver did not put its clocks back in November 2026, and the log learned the new rules on
+20 December::
 
     by the old rules      1 Nov 07:00    1 Dec 08:00    1 Jan 08:00    1 Feb 08:00
     by the new rules      1 Nov 07:00    1 Dec 07:00    1 Jan 07:00    1 Feb 07:00
     of cells              1 Nov 07:00    1 Dec 08:00    1 Jan 07:00    1 Feb 07:00
 
-Every instant maps to the same cell before and after the change, so recounting the whole log with the current boundaries reproduces
-the existing cells. In the example, only November and December have no cell that matches them exactly. For those months, reads merge
-the cells inside the range and count the hours at the edges from raw events, as for any other range.
+Every instant maps to the same cell before and after the change, so recounting the whole log with the current
+boundaries reproduces the existing cells. In the example, only November and December have no cell that matches
+them exactly. For those months, reads merge the cells inside the range and count the hours at the edges from
+raw events, as for any other range.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ def joined(known: Ints, new: Ints, from_ns: int) -> Ints:
     gap = (int(known[-2]) - int(known[0])) // max(len(known) - 2, 1) // 2
     following = _next_start(new, kept, gap)
     if new[following] < from_ns:
-        # Only the new changes have this start in the past, so earlier events behind it are in the cell before. It
-        # keeps its old time.
+        # Only the new changes have this start in the past, so earlier events behind it are in the cell
+        # before. It keeps its old time.
         kept = known[: passed + 1]
         following = _next_start(new, kept, gap)
     return np.concatenate((kept[kept < TIME_END_NS], new[following:]))

@@ -1,10 +1,12 @@
-"""Knows which of a partition's bills are closed, without reading a file. The bills themselves are month records.
+"""Knows which of a partition's bills are closed, without reading a file.
 
-A bill without lines or adjustments isn't stored: the end of a closing stands for all such bills, and for the stored bills that it
-covers. Other stored bills are known by their spans of time. An account's adjacent spans are merged, so closing single accounts month
-after month takes no more memory.
+The bills themselves are month records. A bill without lines or adjustments isn't stored: the end of a closing
+stands for all such bills, and for the stored bills that it covers. Other stored bills are known by their
+spans of time. An account's adjacent spans are merged, so closing single accounts month after month takes no
+more memory.
 
-A log of rules 12 has no month records. Its bills stay in memory as the pages that the log has, until the leader has them shed.
+A log of rules 12 has no month records. Its bills stay in memory as the pages that the log has, until the
+leader has them shed.
 """
 
 from __future__ import annotations
@@ -102,7 +104,10 @@ class ClosedBills(msgspec.Struct):
         self.spans = _uncovered(np.frombuffer(self.spans, _SPAN), end).tobytes()
 
     def share(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
-        """Return the bills of some accounts, which have some `ends`. `is_own` says of each account whether it is one of them."""
+        """Return the bills of some accounts, which have some `ends`.
+
+        `is_own` says of each account whether it is one of them.
+        """
         entries = {month: own[is_own(own["account"].copy())] for month, own in self.entries.items()}
         everything = np.concatenate([_NO_ENTRIES, *entries.values()])
         accounts, used = set(everything["account"].tolist()), set(everything["page"].tolist())
@@ -131,7 +136,10 @@ class ClosedBills(msgspec.Struct):
         return is_covered or self.is_listed(account, bill.month, bill.end_ns)
 
     def is_listed(self, account: int, month: int, end_ns: int) -> bool:
-        """Return whether a span or an entry has a bill. Other bills are closed only if a closing covers them."""
+        """Return whether a span or an entry has a bill.
+
+        Other bills are closed only if a closing covers them.
+        """
         if end_ns <= self.ends.get(account, 0) and any(
             start < end_ns <= end for _, start, end, _ in self._spans_of(account)
         ):
@@ -206,7 +214,10 @@ class ClosedBills(msgspec.Struct):
 
 
 def _between(rows: Rows, first: int, last: int) -> slice:
-    """Return the rows of the accounts from one to another, both included. `searchsorted` would copy a column."""
+    """Return the rows of the accounts from one to another, both included.
+
+    `searchsorted` would copy a column.
+    """
     key = rows["account"].item
     low = bisect.bisect_left(range(len(rows)), first, key=key)
     return slice(low, bisect.bisect_right(range(len(rows)), last, low, key=key))

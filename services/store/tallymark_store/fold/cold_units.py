@@ -1,8 +1,9 @@
 """Spills cold cells and sets from memory to files.
 
-`checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and `collect_sets` copy the units below the cutoff into
-a piece, a thread writes the piece to a file for each month, `FoldState.add_file` registers the files, and `evict` removes the units that didn't
-change in the meantime. The core reloads a unit when an event needs it: see `FoldState.bring_back`.
+`checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and
+`collect_sets` copy the units below the cutoff into a piece, a thread writes the piece to a file for each
+month, `FoldState.add_file` registers the files, and `evict` removes the units that didn't change in the
+meantime. The core reloads a unit when an event needs it: see `FoldState.bring_back`.
 """
 
 from __future__ import annotations
@@ -82,8 +83,8 @@ def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
 def collect(fold: Fold, piece: Piece, first: int, end: int, sizes: npt.NDArray[np.int32] = _NO_SIZES) -> int:
     """Copy the cold units that begin in the rows [first, end) to a piece; `cell_rows` is the largest `end`.
 
-    Return the row to go on with, which is before `end` if the piece is full. The sets in `sizes`, which `set_sizes` has
-    counted, go too: call `collect_sets` for them afterwards.
+    Return the row to go on with, which is before `end` if the piece is full. The sets in `sizes`, which
+    `set_sizes` has counted, go too: call `collect_sets` for them afterwards.
     """
     sizes = sizes[: len(piece.set_units)]
     counts = np.array([piece.record_count, piece.unit_count], dtype=np.int64)

@@ -1,7 +1,7 @@
 """The content of CORRECTION records: the steps of a correction, settlements of adjustments, and changes to bills.
 
-A step contains everything that a correction changes for some accounts, so the correction is atomic for each account. Tables are
-little-endian int64 values in row order, compressed with zlib.
+A step contains everything that a correction changes for some accounts, so the correction is atomic for each
+account. Tables are little-endian int64 values in row order, compressed with zlib.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     terms: CorrectionTerms
     is_revert: bool = False
     is_last: bool = False  # no account is left
-    # Where the events lie that the correction covers, or has stored: the uids of their metrics, and the range of their times.
+    # Where the events lie that the correction covers, or has stored: the uids of their metrics, and the range
+    # of their times.
     uids: list[int] = []
     times: tuple[int, int] | None = None
     accounts: dict[int, int] = {}  # that the step concerns, each with the number of its chosen events
@@ -80,7 +81,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
     # Joined accounts with sealed events, for which a review makes the adjustments of joined lines.
     deferred: list[int] = []
-    # Sealed events of metrics whose lines span periods, from rules 13 on: account, uid, and the first and last time.
+    # Sealed events of metrics whose lines span periods, from rules 13 on: account, uid, and the first and
+    # last time.
     awaited: list[tuple[int, int, int, int]] = []
     charged: bytes = b""  # `Charged`
     capped: bytes = b""  # `Capped`
@@ -164,7 +166,10 @@ def packed(numbers: npt.ArrayLike) -> bytes:
 
 
 def unpacked(data: bytes, width: int = 0) -> Ints:
-    """Return a table of a record with rows of some width; without one, a plain list of numbers. Raises RemoteProtocolError."""
+    """Return a table of a record with rows of some width; without one, a plain list of numbers.
+
+    Raises RemoteProtocolError.
+    """
     try:
         numbers = np.frombuffer(zlib.decompressobj().decompress(data, _TABLE_BYTES_MAX), "<i8")
         return numbers.reshape(-1, width) if width else numbers

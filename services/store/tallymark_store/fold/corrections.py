@@ -1,7 +1,8 @@
 """Tracks a partition's corrections, the events that they removed, and the adjustments to sealed totals.
 
-Cells exclude the events in `Corrections.out`, and scans skip them, so the cost of a read doesn't depend on the number of corrections.
-An event of a sealed period is never added to or removed from `out`: an adjustment records the change instead.
+Cells exclude the events in `Corrections.out`, and scans skip them, so the cost of a read doesn't depend on
+the number of corrections. An event of a sealed period is never added to or removed from `out`: an adjustment
+records the change instead.
 """
 
 from __future__ import annotations
@@ -86,13 +87,17 @@ class Correction(msgspec.Struct, frozen=True):
 
 
 class Corrections(msgspec.Struct, dict=True):
-    """The corrections of a fold. Arrays and corrections are replaced, and never changed: a thread may keep reading them."""
+    """The corrections of a fold.
+
+    Arrays and corrections are replaced, and never changed: a thread may keep reading them.
+    """
 
     by_name: dict[tuple[int, str], Correction] = {}  # by the metric's uid and the name; the oldest first
     out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending offsets
     # By id, each with its metric's uid; the oldest first. `adjustments.Adjustments` adds and removes them.
     adjustments: dict[str, tuple[int, AdjustmentInfo]] = {}
-    # By account, uid of a feature and start of a month: the overage and credits that were given back for events of forgotten windows.
+    # By account, uid of a feature and start of a month: the overage and credits that were given back for
+    # events of forgotten windows.
     refunded: dict[tuple[int, int, int], int] = {}
 
     def __iter__(self) -> Iterator[Correction]:
@@ -121,7 +126,10 @@ class Corrections(msgspec.Struct, dict=True):
                 self.refunded[account, feature, month] = left
 
     def erase(self, accounts: Container[int]) -> None:
-        """Take all texts out of the corrections that were made for some erased accounts. Their events stay out."""
+        """Take all texts out of the corrections that were made for some erased accounts.
+
+        Their events stay out.
+        """
         names: dict[tuple[int, str], str] = {}
         by_name, taken = {}, set(self.by_name)
         for number, (key, correction) in enumerate(self.by_name.items()):

@@ -38,9 +38,9 @@ def period_cells(fold: Fold, slot: int, first: int, end: int) -> Iterator[tuple[
 def scan_days(
     fold: Fold, state: StateArrays, slot: int, first: int, end: int, selection: Ints, room: int = 4_096
 ) -> Ints:
-    """Return the rows of a state's matching day cells, of the days that begin in [first, end). `room` is a guess of their number.
+    """Return the rows of a state's matching day cells, of the days that begin in [first, end).
 
-    The head of a day that overflowed is also listed as -1 - row.
+    `room` is a guess of their number. The head of a day that overflowed is also listed as -1 - row.
     """
     combos = fold.dimensions.arrays.combos
     while True:

@@ -1,14 +1,16 @@
 """Interns dimension values and their combinations as numbers.
 
-Each dimension of an event has a **code**: MISSING, OTHER (an undeclared value), or VALUES + the number of an interned value. An
-event's **combination** is the tuple of codes for all dimensions of its metric. Combinations are interned too, and number 0 stands
-for metrics without dimensions. Numbers are assigned in log order, so they are the same on every replica, and are never freed.
+Each dimension of an event has a **code**: MISSING, OTHER (an undeclared value), or VALUES + the number of an
+interned value. An event's **combination** is the tuple of codes for all dimensions of its metric.
+Combinations are interned too, and number 0 stands for metrics without dimensions. Numbers are assigned in log
+order, so they are the same on every replica, and are never freed.
 
-A value that a later schema version declares counts as declared from that version's offset on. Earlier events stay in `other`.
+A value that a later schema version declares counts as declared from that version's offset on. Earlier events
+stay in `other`.
 
-Property sets are resolved once per payload, metric and set: a small direct-mapped cache in front of the tables maps (metric, set)
-to a combination. A combination gets a number only when a day cell needs it, so the refused 10,001st combination of a day uses no
-memory.
+Property sets are resolved once per payload, metric and set: a small direct-mapped cache in front of the
+tables maps (metric, set) to a combination. A combination gets a number only when a day cell needs it, so the
+refused 10,001st combination of a day uses no memory.
 """
 
 from __future__ import annotations
@@ -188,8 +190,8 @@ class Dimensions:
         """Return filters as the codes that pass them, for `selected`. A combination must pass all filters.
 
         Raises:
-            InvalidRequestError: a key isn't declared or comes twice, or its dimension doesn't declare a value (events
-                with that value are in `other`).
+            InvalidRequestError: a key isn't declared or comes twice, or its dimension doesn't declare a value
+                (events with that value are in `other`).
         """
         rows: list[tuple[int, int]] = []
         seen: set[int] = set()
@@ -264,7 +266,10 @@ class Dimensions:
 
     @classmethod
     def restore(cls, parts: dict[str, npt.NDArray[Any]], *, seed: int = 0) -> Dimensions:
-        """Restore the dimensions from a snapshot. Raises ValueError where a key or a value lies outside the string data."""
+        """Restore the dimensions from a snapshot.
+
+        Raises ValueError where a key or a value lies outside the string data.
+        """
         self = cls(seed=seed)
         combos, values, pool = parts["combos"], parts["dimension_values"], parts["dimension_pool"]
         for rows, fields in ((values, DimensionValue.WORDS), (parts["dimension_keys"], Dimension.WORDS)):

@@ -1,8 +1,8 @@
 """The set of a partition's erased accounts, as of an offset in its log (ADR 29).
 
-A NAMES record erases an account. The account's events below that record keep their time, value and declared dimension values, so
-all totals are preserved. Their ids, other properties and text are removed. As with its rules, a partition keeps two instances of
-this set: one at the judge's offset and one at the fold's offset.
+A NAMES record erases an account. The account's events below that record keep their time, value and declared
+dimension values, so all totals are preserved. Their ids, other properties and text are removed. As with its
+rules, a partition keeps two instances of this set: one at the judge's offset and one at the fold's offset.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ def erased_string(value: str) -> str:
 
 
 class Erased:
-    """Accounts, each with the offset of the record that erased it. The set is immutable, so any thread may read it.
+    """Accounts, each with the offset of the record that erased it.
+
+    The set is immutable, so any thread may read it.
 
     Attributes:
         accounts: ascending.
@@ -60,7 +62,10 @@ class Erased:
         return offsets < self.offsets_of(accounts)
 
     def plus(self, accounts: Iterable[int], offset: int) -> Erased:
-        """Return the set behind a record that erases accounts. An account keeps the offset of its first erasure."""
+        """Return the set behind a record that erases accounts.
+
+        An account keeps the offset of its first erasure.
+        """
         new = np.setdiff1d(np.array(list(accounts), np.uint64), self.accounts)
         places = self.accounts.searchsorted(new)
         return Erased(np.insert(self.accounts, places, new), np.insert(self.offsets, places, offset))

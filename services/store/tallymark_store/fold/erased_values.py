@@ -1,13 +1,15 @@
 """Erases accounts in a fold by replacing the values of free dimensions that only erased accounts used.
 
-A free dimension declares no values, so the fold keeps every string that events supply. Cells refer to these strings by number, so
-the cells don't change, in memory or in files. A string that another account used under the same key is kept, because it is that
-account's data.
+A free dimension declares no values, so the fold keeps every string that events supply. Cells refer to these
+strings by number, so the cells don't change, in memory or in files. A string that another account used under
+the same key is kept, because it is that account's data.
 
-A metric and its parts number their values independently. A string is therefore kept or replaced in all metrics at once, with the
-same replacement everywhere, so that a voided event is still subtracted from its group.
+A metric and its parts number their values independently. A string is therefore kept or replaced in all
+metrics at once, with the same replacement everywhere, so that a voided event is still subtracted from its
+group.
 
-Finding the kept strings reads the day cells of all months, so a running store has a thread do it while the fold pauses.
+Finding the kept strings reads the day cells of all months, so a running store has a thread do it while the
+fold pauses.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ _CELLS_MAX: Final = 1 << 20  # that are looked at in one step
 
 
 class WouldScanError(WouldWaitError):
-    """The fold would have to read cells of all months. The caller holds the totals while a thread runs `wait`."""
+    """The fold would have to read cells of all months.
+
+    The caller holds the totals while a thread runs `wait`.
+    """
 
 
 def erase(
@@ -85,7 +90,8 @@ def without_erased_values(
 ) -> Dimensions:
     """Return dimensions in which the free values have other texts, but for the values of some combinations.
 
-    `kept_combos` returns the combinations that accounts have used which aren't erased. It is called only where there are free values.
+    `kept_combos` returns the combinations that accounts have used which aren't erased. It is called only
+    where there are free values.
     """
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
@@ -146,7 +152,10 @@ def combos_of_others(rows: Ints, erased: Erased) -> Ints:
 
 
 def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
-    """Return dimensions in which some values have other texts. Reads that are under way keep the old object."""
+    """Return dimensions in which some values have other texts.
+
+    Reads that are under way keep the old object.
+    """
     parts = dimensions.snapshot()
     values, pool = parts["dimension_values"], parts["dimension_pool"]
     end = len(pool)

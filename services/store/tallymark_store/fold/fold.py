@@ -86,9 +86,10 @@ class FoldContent(NamedTuple):
 class Fold:
     """The totals of one partition, and how records of its log change them.
 
-    Totals change only by `put_schema`, `put_rules`, `put_correction`, `put_reached`, `apply`, `apply_run` and `advance`, called in log
-    order, once per record; they are a pure function of these calls. `apply` releases the GIL while it works, and nothing else may touch the
-    same fold then. Other modules of this package read the totals, and move cold ones to files.
+    Totals change only by `put_schema`, `put_rules`, `put_correction`, `put_reached`, `apply`, `apply_run` and
+    `advance`, called in log order, once per record; they are a pure function of these calls. `apply` releases
+    the GIL while it works, and nothing else may touch the same fold then. Other modules of this package read
+    the totals, and move cold ones to files.
 
     Attributes:
         applied: every record below this offset is applied.
@@ -99,15 +100,20 @@ class Fold:
         alerts: the alert records.
         billings: of the accounts; the partition has them follow the judge's.
         bills: the closed ones, and the marks of what has reached into them.
-        month_records: what is kept of ended months besides cells. A snapshot lacks them: a checkpoint lists their files.
+        month_records: what is kept of ended months besides cells. A snapshot lacks them: a checkpoint lists
+            their files.
         corrections: and the events that they have taken out.
         erased: the erased accounts; `erased_values.erase` adds to them.
         erasure_result: what a thread has found for the erasure at `applied`: the new dimensions, or damage.
-        amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and never changed.
+        amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and
+            never changed.
     """
 
     def __init__(self, partition: int, *, hash_seed: int = 0, content: FoldContent | None = None) -> None:
-        """Begin with the totals of an empty log, or with others. `hash_seed` only changes the places in hash tables."""
+        """Begin with the totals of an empty log, or with others.
+
+        `hash_seed` only changes the places in hash tables.
+        """
         if content is None:
             content = _empty(partition, hash_seed)
         self.partition = partition
@@ -302,8 +308,10 @@ class Fold:
         """Apply an event batch: its payload in `data` (see `payload.place_payload`), and its verdicts (None: accepted).
 
         Raises:
-            RemoteProtocolError: an accepted event names a metric that the log doesn't have. Then no event is applied.
-            WouldWaitError: of `check`, which gets the units that would come back from files. No event is applied either.
+            RemoteProtocolError: an accepted event names a metric that the log doesn't have. Then no event is
+                applied.
+            WouldWaitError: of `check`, which gets the units that would come back from files. No event is
+                applied either.
         """
         assert not self.state.held, HELD
         assert base_offset >= self.applied, "records are applied in log order, once"
@@ -364,7 +372,8 @@ class Fold:
         Args:
             data: the buffer, not writable.
             columns: a row for each batch, filled by `runs.place_run`.
-            places: a row for each batch; see `layouts.Batch`. This method fills in the places of metric slots.
+            places: a row for each batch; see `layouts.Batch`. This method fills in the places of metric
+                slots.
             check: as in `apply`.
 
         Raises:
@@ -377,8 +386,8 @@ class Fold:
         known = self.schemas
         slots_from: list[tuple[int, int]] = []
         before = None
-        # Most batches have the metrics of the one before, and need no second look-up. Every line here costs time per
-        # batch.
+        # Most batches have the metrics of the one before, and need no second look-up. Every line here costs
+        # time per batch.
         for number, (count, start, end) in enumerate(columns[:, _METRIC_TABLE].tolist()):
             table = (count, data[start:end].tobytes())
             if table != before:
@@ -393,7 +402,8 @@ class Fold:
                 marks = data[place[Batch.VERDICTS] : place[Batch.VERDICTS_END]]
                 if core.names_unknown_metric(data, columns[number], marks if len(marks) else None, slots):
                     raise RemoteProtocolError(
-                        f"the event batch at offset {place[Batch.BASE_OFFSET]} names a metric that isn't in the log"
+                        f"the event batch at offset {place[Batch.BASE_OFFSET]} names a metric that isn't in "
+                        "the log"
                     )
             if width:
                 more_sets, more_bytes = _properties_in(columns[number], len(slots))
@@ -433,8 +443,9 @@ class Fold:
     def _make_room(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:
         """Make room in the dense arrays for all that n events can add, so that they never run full inside the core.
 
-        `per_event` is the largest number of thresholds of a metric in the payloads, `widest` that of dimensions,
-        `sets` the largest number of property sets in a payload, and `property_bytes` the bytes that all sets can add.
+        `per_event` is the largest number of thresholds of a metric in the payloads, `widest` that of
+        dimensions, `sets` the largest number of property sets in a payload, and `property_bytes` the bytes
+        that all sets can add.
         """
         # Own months and levels have cells, too.
         self.state.make_room(n * (1 + bool(self.billings.count) + self.schemas.carries_over), per_event)

@@ -1,7 +1,8 @@
-"""Rebuilds the free lists of rows, which a snapshot doesn't contain. Only snapshots of earlier releases have freed rows.
+"""Rebuilds the free lists of rows, which a snapshot doesn't contain.
 
-Cells are linked through their first word, and set entries through their second. Threshold rows are linked through their first word,
-with one list per number of thresholds. A list's head, in `layouts.Counters`, is one plus a row number, or 0 if the list is empty.
+Only snapshots of earlier releases have freed rows. Cells are linked through their first word, and set entries
+through their second. Threshold rows are linked through their first word, with one list per number of
+thresholds. A list's head, in `layouts.Counters`, is one plus a row number, or 0 if the list is empty.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ Ints = npt.NDArray[np.int64]
 def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> bool:
     """Link the freed rows of cells and of sets' entries anew, and close the gaps between rows of thresholds.
 
-    Return False where a cell refers to a missing row of thresholds. `cells` and `members` are the rows in use or freed.
+    Return False where a cell refers to a missing row of thresholds. `cells` and `members` are the rows in use
+    or freed.
     """
     free = _linked(cells, cells[:, Cell.KEY] == FREE, Cell.ACCOUNT)
     counters[[Counters.FREE_CELLS, Counters.FREE_CELL]] = free
@@ -35,9 +37,13 @@ def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> b
 
 
 def close_threshold_gaps(cells: Ints) -> Ints:
-    """Have cells name rows of thresholds that follow each other from the first one on. Return where each of these rows has been."""
+    """Have cells name rows of thresholds that follow each other from the first one on.
+
+    Return where each of these rows has been.
+    """
     keys, links = cells[:, Cell.KEY], cells[:, Cell.LINKS]
-    # One pass over all cells, which may be gigabytes. PERIOD is the highest combination, and few cells are of periods.
+    # One pass over all cells, which may be gigabytes. PERIOD is the highest combination, and few cells are of
+    # periods.
     periods = np.flatnonzero(keys.view(np.uint64) >= np.uint64(PERIOD << 32))
     owners = periods[(keys[periods] != FREE) & ((links[periods] >> 8) & 0xFF > 0)]
     counts = (links[owners] >> 8) & 0xFF
@@ -49,7 +55,10 @@ def close_threshold_gaps(cells: Ints) -> Ints:
 
 
 def _linked(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:
-    """Link the freed rows of a table through a word. Return how many there are, and the head of their list."""
+    """Link the freed rows of a table through a word.
+
+    Return how many there are, and the head of their list.
+    """
     free = np.flatnonzero(is_free)
     table[free, word] = np.append(free[1:] + 1, 0)[: len(free)]
     return len(free), int(free[0]) + 1 if len(free) else 0

@@ -1,4 +1,7 @@
-"""The plan lines of closed bills as they were before a change reached them, as month records. Bills that store none read these."""
+"""The plan lines of closed bills as they were before a change reached them, as month records.
+
+Bills that store none read these.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,9 @@ def freeze(records: MonthRecords, account: int, end_ns: int, lines: list[PlanLin
 
 
 def frozen_lines(records: MonthRecords, account: int, end_ns: int) -> list[PlanLine] | None:
-    """Return the lines of the bill with some end before the first change; None where none has reached it. Load them first."""
+    """Return the lines of the bill with some end before the first change; None where none has reached it.
+
+    Load them first.
+    """
     found = map(_decode, records.of(RecordKind.FROZEN_PLANS, month_number(end_ns - 1), account))
     return next((lines for own_ns, lines in found if own_ns == end_ns), None)

@@ -1,12 +1,12 @@
 """Arrays that grow without being copied.
 
-An `Arena` reserves a large address range (an anonymous mapping that commits each page on first touch) and returns one numpy view of
-it. Growth therefore costs nothing, causes no stall, and never moves rows that other code refers to. If the system refuses the
-reservation (strict overcommit, an address space limit), or the range is exhausted, the arena doubles by copying. New rows are zero
-in both cases.
+An `Arena` reserves a large address range (an anonymous mapping that commits each page on first touch) and
+returns one numpy view of it. Growth therefore costs nothing, causes no stall, and never moves rows that other
+code refers to. If the system refuses the reservation (strict overcommit, an address space limit), or the
+range is exhausted, the arena doubles by copying. New rows are zero in both cases.
 
-From 8 MiB on, an arena requests huge pages, because random access to millions of cells otherwise spends more time on address
-translation than on the cells. Below that size, huge pages would only waste memory.
+From 8 MiB on, an arena requests huge pages, because random access to millions of cells otherwise spends more
+time on address translation than on the cells. Below that size, huge pages would only waste memory.
 """
 
 from __future__ import annotations
@@ -52,9 +52,10 @@ def transient_rows(dtype: npt.DTypeLike, rows: int, *, columns: int = 1) -> npt.
 
 
 class Arena:
-    """Rows of one dtype. `array` is (rows,) or (rows, columns), and has at least the rows that `ensure` was asked for.
+    """Rows of one dtype.
 
-    The core writes the rows, and only the owner knows how many are in use. Read `array` anew after every `ensure`.
+    `array` is (rows,) or (rows, columns), and has at least the rows that `ensure` was asked for. The core
+    writes the rows, and only the owner knows how many are in use. Read `array` anew after every `ensure`.
     """
 
     def __init__(
@@ -75,7 +76,10 @@ class Arena:
         return self._map is not None
 
     def ensure(self, rows: int) -> bool:
-        """Make `array` at least `rows` long, and its pages huge where it is large. Return whether `array` is another one."""
+        """Make `array` at least `rows` long, and its pages huge where it is large.
+
+        Return whether `array` is another one.
+        """
         moves = rows > len(self.array)
         if moves:
             larger = self._allocate(max(rows, 2 * len(self.array)))
@@ -86,7 +90,10 @@ class Arena:
         return moves
 
     def fill(self, table: npt.NDArray[Any] | StoredTable) -> None:
-        """Fill the first rows from a table. A stored one is read directly into them: it may be most of the memory."""
+        """Fill the first rows from a table.
+
+        A stored one is read directly into them: it may be most of the memory.
+        """
         rows = table.shape[0]
         self.ensure(rows)
         if isinstance(table, np.ndarray):

@@ -1,18 +1,20 @@
 """An open-addressing hash index over a dense array: hash -> row number.
 
-An entry is one u64: a 32-bit tag from the hash, and the row number plus one (0 means empty). The key is stored in the row, and a
-lookup compares it there if the tag matches, so an entry needs only 8 bytes.
+An entry is one u64: a 32-bit tag from the hash, and the row number plus one (0 means empty). The key is
+stored in the row, and a lookup compares it there if the tag matches, so an entry needs only 8 bytes.
 
-The table has 64 shards, selected by the top 6 bits of the hash. The next 32 bits are the tag, and the tag alone determines the
-position within a shard (`tag * capacity >> 32`). A shard can therefore grow without reading rows, almost sequentially, by a quarter
-at a time. The load factor stays between 0.4 and 0.5, so that most lookups end at their first entry (a probe sequence of
-unpredictable length costs more than the memory), and no resize moves more than 1/64 of the entries. Shards are `stride` entries
-apart. At a few thousand entries the table moves to a reserved address range, where the shards grow in place. The core never grows
-the index: it marks the index FULL and stops between two events, or between two rows while it fills an index. The caller then grows
-the index and resumes. Deletion leaves no tombstone: the following entries shift back.
+The table has 64 shards, selected by the top 6 bits of the hash. The next 32 bits are the tag, and the tag
+alone determines the position within a shard (`tag * capacity >> 32`). A shard can therefore grow without
+reading rows, almost sequentially, by a quarter at a time. The load factor stays between 0.4 and 0.5, so that
+most lookups end at their first entry (a probe sequence of unpredictable length costs more than the memory),
+and no resize moves more than 1/64 of the entries. Shards are `stride` entries apart. At a few thousand
+entries the table moves to a reserved address range, where the shards grow in place. The core never grows the
+index: it marks the index FULL and stops between two events, or between two rows while it fills an index. The
+caller then grows the index and resumes. Deletion leaves no tombstone: the following entries shift back.
 
-No set of keys can fill a shard. A shard is at most half full before each event, because a shard that is due to grow gains a quarter
-of its size, and at least twice STEP_MAX, while one event adds at most STEP_MAX entries. The lookup is in the core's `hash_index.h`.
+No set of keys can fill a shard. A shard is at most half full before each event, because a shard that is due
+to grow gains a quarter of its size, and at least twice STEP_MAX, while one event adds at most STEP_MAX
+entries. The lookup is in the core's `hash_index.h`.
 """
 
 from __future__ import annotations
@@ -30,12 +32,13 @@ STEP_MAX = 8  # entries that the core may add between two checks of FULL
 _CAPACITY_FIRST = 8 * STEP_MAX  # so that a quarter is room for two steps
 _CAPACITY_SMALL = 1 << 11  # all shards of this size grow within a millisecond
 _CAPACITY_LARGE = 1 << 16
-# Entries that a shard may have if addresses could be reserved: 1.4 G rows in all. It is no power of two: a processor
-# finds pages, and cache lines of page tables, by some low bits of their number. If these bits were equal in all
-# shards, nearly every look-up would have to translate its address anew. This distance moves each shard on by two
-# small pages and two huge ones.
+# Entries that a shard may have if addresses could be reserved: 1.4 G rows in all. It is no power of two: a
+# processor finds pages, and cache lines of page tables, by some low bits of their number. If these bits were
+# equal in all shards, nearly every look-up would have to translate its address anew. This distance moves each
+# shard on by two small pages and two huge ones.
 _STRIDE_RESERVED = (1 << 25) + (1 << 19) + (1 << 10)
-# The shards of a small index lie close together. In the reserved range each would take a page, and a page of page tables.
+# The shards of a small index lie close together. In the reserved range each would take a page, and a page of
+# page tables.
 _STRIDE_SMALL = 128
 _HUGE_CAPACITY = 1 << 20  # entries of a shard (8 MiB) from which huge pages pay
 
@@ -63,7 +66,8 @@ class Index:
         self._advised = 0
         if capacity > _CAPACITY_LARGE:
             self.advise()
-            # The core reads an entry before it writes there. A page that is read first faults twice, and interrupts other threads.
+            # The core reads an entry before it writes there. A page that is read first faults twice, and
+            # interrupts other threads.
             self.table.reshape(SHARDS, -1)[:, :capacity] = 0
 
     def _make_table(self, capacity: int) -> None:
@@ -94,7 +98,10 @@ class Index:
         return bool(self.shards[SHARDS, FULL])
 
     def make_room(self) -> bool:
-        """Grow the shards that are due, after the core has marked the index FULL. Return whether `table` moved."""
+        """Grow the shards that are due, after the core has marked the index FULL.
+
+        Return whether `table` moved.
+        """
         if not self.shards[SHARDS, FULL]:
             return False
         self.check()

@@ -29,7 +29,10 @@ def load_slots(schemas: SchemaTable) -> frozenset[int]:
 
 
 def carries_over(schema: MetricSchema) -> bool:
-    """Return whether an event of a metric may change the lines of later months. A recount marks what features carry over."""
+    """Return whether an event of a metric may change the lines of later months.
+
+    A recount marks what features carry over.
+    """
     return schema.aggregation.is_over_time or schema.period_type in {PeriodType.YEAR, PeriodType.LIFETIME}
 
 
@@ -52,7 +55,10 @@ def mark_batch(
     *,
     has_ends: bool,
 ) -> None:
-    """Take notice of a batch: its payload, its columns, and its verdicts. `has_ends`: the log's rules know `Marks.ends`."""
+    """Take notice of a batch: its payload, its columns, and its verdicts.
+
+    `has_ends`: the log's rules know `Marks.ends`.
+    """
     data, columns, verdicts = batch
     slots, metrics, times = (
         schemas.metrics_of(data, columns)[0].tolist(),
@@ -90,7 +96,10 @@ def mark_switch(
     bills_offset: int,
     offset: int,
 ) -> None:
-    """Mark all accounts where a load begins or ends to count in closed bills. `parts` are those of a metric before and after a record."""
+    """Mark all accounts where a load begins or ends to count in closed bills.
+
+    `parts` are those of a metric before and after a record.
+    """
     before, after = ({part.uid: part for part in own if not part.subtracts} for own in parts)
     for uid in sorted({*before, *after}):
         slot = schemas.slot_of_uid(uid)

@@ -1,8 +1,8 @@
 """Level cells: the sums of all changes of each account's amount, so that a level needs no cell of an earlier period (ADR 31).
 
-A metric over time that carries over has them from rules 13 on. They are laid out as a period cell and, for a metric with
-dimensions, as the chain of a day, with the start `LEVEL_START`. The core keeps them equal to the sums of the metric's other cells,
-and never spills them.
+A metric over time that carries over has them from rules 13 on. They are laid out as a period cell and, for a
+metric with dimensions, as the chain of a day, with the start `LEVEL_START`. The core keeps them equal to the
+sums of the metric's other cells, and never spills them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ def levels_until_ns(fold: FoldCells) -> int:
 
 
 def keep_levels(fold: FoldCells, rules: LogRules) -> None:
-    """Have the core keep level cells if the log's rules say so, and make those of earlier changes. Raises DamagedError."""
+    """Have the core keep level cells if the log's rules say so, and make those of earlier changes.
+
+    Raises DamagedError.
+    """
     state = fold.state
     state.counters[Counters.KEEPS_LEVELS] = rules.version >= LEVEL_CELLS
     slots = [slot for slot in range(fold.schemas.count) if has_levels(fold, slot)]
@@ -48,7 +51,10 @@ def keep_levels(fold: FoldCells, rules: LogRules) -> None:
 
 
 def _add(fold: FoldCells, cells: Ints | None, count: int) -> None:
-    """Add the first of some cells to their level cells. None stands for the cells in memory, whose array may move."""
+    """Add the first of some cells to their level cells.
+
+    None stands for the cells in memory, whose array may move.
+    """
     state, done = fold.state, 0
     while done < count:
         end = min(done + _CELLS_AT_ONCE, count)

@@ -1,7 +1,7 @@
 """The format of month files: immutable files of one month's records, sorted by kind and account.
 
-After the header come compressed blocks, and then the index, which has a row for each block. A block holds records of one kind,
-and all records that the file has of each of its accounts.
+After the header come compressed blocks, and then the index, which has a row for each block. A block holds
+records of one kind, and all records that the file has of each of its accounts.
 
 The header::
 
@@ -56,7 +56,8 @@ class MonthFileDamagedError(TotalsDamagedError):
 
     def __init__(self, partition: int, name: str, month: int) -> None:
         super().__init__(
-            f"partition {partition}: the file {name}, with bills and balances of {month_name(month)}, is damaged",
+            f"partition {partition}: the file {name}, with bills and balances of {month_name(month)}, is "
+            "damaged",
             partition=partition,
         )
         self.file_name = name
@@ -119,7 +120,10 @@ class MonthFile:
         return MonthFileDamagedError(self._partition, self.name, self.month)
 
     def blocks(self, kind: int, first_account: int = 0, last_account: int | None = None) -> range:
-        """Return the blocks that may have records of some accounts, both included. Raises MonthFileDamagedError."""
+        """Return the blocks that may have records of some accounts, both included.
+
+        Raises MonthFileDamagedError.
+        """
         index = self._index()
         start, end = index[_KIND].searchsorted(np.array([kind, kind + 1], np.uint64)).tolist()
         lasts = index[_LAST_ACCOUNT, start:end]
@@ -128,7 +132,10 @@ class MonthFile:
         return range(start + int(lasts.searchsorted(np.uint64(first_account))), end)
 
     def load(self, kind: int, first_account: int, last_account: int, count: int | None = None) -> None:
-        """Read the blocks of some accounts from the disk, or those of the first `count` of them. Call it in a thread."""
+        """Read the blocks of some accounts from the disk, or those of the first `count` of them.
+
+        Call it in a thread.
+        """
         load_pages([self._data[self._index_at :]])
         blocks = self.blocks(kind, first_account, last_account)
         rows = self._index()[:, blocks.start : blocks.stop]
@@ -155,19 +162,28 @@ class MonthFile:
         return found
 
     def entries(self) -> Iterator[tuple[int, int, list[bytes]]]:
-        """Yield every kind and account with its records, in the file's order. Raises MonthFileDamagedError."""
+        """Yield every kind and account with its records, in the file's order.
+
+        Raises MonthFileDamagedError.
+        """
         for kind in self.kinds:
             yield from ((kind, *entry) for entry in self.entries_of(kind))
 
     def entries_of(self, kind: int) -> Iterator[tuple[int, list[bytes]]]:
-        """Yield all accounts with their records of a kind. Call it in a thread. Raises MonthFileDamagedError."""
+        """Yield all accounts with their records of a kind.
+
+        Call it in a thread. Raises MonthFileDamagedError.
+        """
         self.load(kind, 0, limits.ACCOUNT_ID_MAX)
         for block in self.blocks(kind):
             yield from self.read(block).items()
         release_pages(self._data)
 
     def damage(self) -> Iterator[int]:
-        """Check the bytes that opening the file didn't check. Yield each damaged position, -1 for sound parts."""
+        """Check the bytes that opening the file didn't check.
+
+        Yield each damaged position, -1 for sound parts.
+        """
         self._is_index_checked = False
         load_pages([self._data])
         try:

@@ -1,7 +1,8 @@
 """A partition's month records: what it keeps of ended months besides cells, such as closed bills and the ledger's past (ADR 49).
 
-A record is a byte string that belongs to a kind, a month and an account. The fold only appends records, and never reads them, so
-it never waits for a disk. New records stay in memory until the next checkpoint writes them to month files (`month_files`).
+A record is a byte string that belongs to a kind, a month and an account. The fold only appends records, and
+never reads them, so it never waits for a disk. New records stay in memory until the next checkpoint writes
+them to month files (`month_files`).
 
 Each replica writes its own files. Reads and the digest don't depend on where a record lies.
 """
@@ -200,7 +201,10 @@ class MonthRecords:
         return [record for block in blocks for record in block.get(account, ())]
 
     def scan(self, kind: RecordKind, month: int, after: int = -1) -> Iterator[Entry]:
-        """Yield the accounts above one in ascending order, each with its records. On the event loop, call `load` first."""
+        """Yield the accounts above one in ascending order, each with its records.
+
+        On the event loop, call `load` first.
+        """
         sources = [self._entries_of(file, kind, after) for file in self._files_of(kind, month)]
         entries = _merged([*sources, *(new.entries(after) for new in self._new_of(kind, month))])
         if kind in TEXT_KINDS and self.erased.end:
@@ -219,8 +223,8 @@ class MonthRecords:
     ) -> None:
         """Have a thread bring the records of some accounts into the page cache, so that the next reads don't wait for the disk.
 
-        Both accounts are included. With `count`, only that many accounts of each kind and month are needed. Without
-        a file of these months, the call doesn't yield to the event loop.
+        Both accounts are included. With `count`, only that many accounts of each kind and month are needed.
+        Without a file of these months, the call doesn't yield to the event loop.
         """
         kinds = [kind] if isinstance(kind, RecordKind) else list(kind)
         wanted = [(file, one) for month in months for one in kinds for file in self._files_of(one, month)]
@@ -259,7 +263,10 @@ class MonthRecords:
         return [file.name for file in self.files]
 
     def begin_flush(self) -> Flush:
-        """Return the records as they are now. Later records don't belong to the flush. One flush runs at a time."""
+        """Return the records as they are now.
+
+        Later records don't belong to the flush. One flush runs at a time.
+        """
         generations = [generation for generation in self._generations if generation]
         self._generations, self._dropped_before = [*generations, {}], 0
         return Flush(dict(self._files), generations, self.erased, self._erased_in_files)

@@ -1,7 +1,8 @@
 """Determines which parts count for a metric, and in which ranges of event time. Pure.
 
-The coordinator records which parts count. When a leader writes that to a partition, it adds the effective time: a part starts or
-stops counting at the first billing period that isn't sealed yet. The totals of sealed periods therefore never change.
+The coordinator records which parts count. When a leader writes that to a partition, it adds the effective
+time: a part starts or stops counting at the first billing period that isn't sealed yet. The totals of sealed
+periods therefore never change.
 """
 
 from __future__ import annotations

@@ -9,7 +9,10 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 class ReachedTotals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Totals in one billing period, as the leader has worked them out. The fold compares them with the thresholds."""
+    """Totals in one billing period, as the leader has worked them out.
+
+    The fold compares them with the thresholds.
+    """
 
     uid: int  # of the metric
     time_ns: int  # an instant of the period

@@ -1,7 +1,8 @@
 """Deletes from a fold what lies before the horizons of retention (ADR 52).
 
-Every replica does so at the offset of a `DeleteMonths` record. Files lose the deleted months later, each at its replica's pace.
-The offsets of the events that corrections have taken out stay, because an archive may have these events for longer.
+Every replica does so at the offset of a `DeleteMonths` record. Files lose the deleted months later, each at
+its replica's pace. The offsets of the events that corrections have taken out stay, because an archive may
+have these events for longer.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ def cutoffs_of(horizons: Horizons, schemas: SchemaTable) -> dict[int, tuple[int,
 
 
 def used_months(state: FoldState) -> list[int]:
-    """Return the UTC months in which a day or a period of some metric begins. It reads all cells in memory, and no file."""
+    """Return the UTC months in which a day or a period of some metric begins.
+
+    It reads all cells in memory, and no file.
+    """
     cells = state.cells.array[: state.cell_rows]
     starts = cells[cells[:, Cell.KEY] != FREE, Cell.START]
     keys = np.flatnonzero(np.bincount(cell_months.keys_of(np.zeros_like(starts), starts))).tolist()

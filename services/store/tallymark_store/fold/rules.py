@@ -1,44 +1,51 @@
 """The versioned rules by which a partition's events are judged and folded, and the log records that change them.
 
-The meaning of a record never changes after it is written. New semantics therefore begin at a RULES record, and events at lower
-offsets keep the old semantics, on every replica and after every restart. A leader writes the record only when every store with a
-replica supports the new rules, so that stores of two releases agree during an upgrade.
+The meaning of a record never changes after it is written. New semantics therefore begin at a RULES record,
+and events at lower offsets keep the old semantics, on every replica and after every restart. A leader writes
+the record only when every store with a replica supports the new rules, so that stores of two releases agree
+during an upgrade.
 
 Every log begins with version 1. Each later version applies from its first offset on:
 
-- Version 2: LATEST and COUNT_UNIQUE order events by the earlier of event time and append time. A repeated event id, whether duplicate
-  or conflict, extends the time for which the id is remembered. A new version of a metric includes the clock changes of its time zone.
+- Version 2: LATEST and COUNT_UNIQUE order events by the earlier of event time and append time. A repeated
+  event id, whether duplicate or conflict, extends the time for which the id is remembered. A new version of a
+  metric includes the clock changes of its time zone.
 - Version 3: the log may contain NAMES records (`partition.account_names`).
 - Version 4: the log may contain FEATURE records (`ledger`).
 - Version 5: SCHEMA records may have parts (`fold.parts`).
-- Version 6: voided events refund what they used of a feature (`ledger.given_back`), and a one-time grant adds to the
-  feature's default allowance.
-- Version 7: overage that a grant has retained since it ended is refunded before other grants are, and a grant ends no earlier than
-  the change that ends it.
+- Version 6: voided events refund what they used of a feature (`ledger.given_back`), and a one-time grant adds
+  to the feature's default allowance.
+- Version 7: overage that a grant has retained since it ended is refunded before other grants are, and a grant
+  ends no earlier than the change that ends it.
 - Version 8: a FEATURE record may have rates that depend on a dimension.
-- Version 9: a SCHEMA record may have retired thresholds, a FEATURE record may enable monthly usage and overage tracking
-  (`ledger`), and the log may contain LEDGER records.
-- Version 10: the log may contain CORRECTION records (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`).
-- Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records (`fold.reached_totals`), and a
-  correction may give a sealed value to an event that it covers (`corrections.plans`).
-- Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts have
-  cells (`fold.billings`), and accounts may subscribe to plans and have caps (`ledger`).
+- Version 9: a SCHEMA record may have retired thresholds, a FEATURE record may enable monthly usage and
+  overage tracking (`ledger`), and the log may contain LEDGER records.
+- Version 10: the log may contain CORRECTION records (`fold.correction_steps`), and a NAMES record may erase
+  accounts (`fold.erased`).
+- Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records
+  (`fold.reached_totals`), and a correction may give a sealed value to an event that it covers
+  (`corrections.plans`).
+- Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts
+  have cells (`fold.billings`), and accounts may subscribe to plans and have caps (`ledger`).
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
-  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids, corrections and reverted loads
-  change the counts that have their events (`ledger.cap_corrections`). Subscriptions have facts and terms (ADR 47).
-  Amounts over time have level cells (`fold.level_cells`). The audit log's entries of grants are in no cell (ADR 53).
+  a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids,
+  corrections and reverted loads change the counts that have their events (`ledger.cap_corrections`).
+  Subscriptions have facts and terms (ADR 47). Amounts over time have level cells (`fold.level_cells`). The
+  audit log's entries of grants are in no cell (ADR 53).
 
-After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
-positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
-stay open until an operator ends the restore, so that applications can resend the events that they sent after the backup.
+After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
+get names and positions that no alert in the lost part had. After a backup is restored, the periods that were
+open at the end of the restored log stay open until an operator ends the restore, so that applications can
+resend the events that they sent after the backup.
 
-The rules also have the **horizons** of retention (`fold.retention`). They are announced first, and from then on the judge refuses
-the changes that they seal. A later record deletes the months before them.
+The rules also have the **horizons** of retention (`fold.retention`). They are announced first, and from then
+on the judge refuses the changes that they seal. A later record deletes the months before them.
 
-The rules of a partition created by a move to more partitions (`tallymark_protocol.values.partitions`) include its predecessors. No
-record adds them: the partition's log begins after a checkpoint that contains them.
+The rules of a partition created by a move to more partitions (`tallymark_protocol.values.partitions`) include
+its predecessors. No record adds them: the partition's log begins after a checkpoint that contains them.
 
-As with its metrics, a partition keeps two instances of its rules: one at the judge's offset and one at the fold's offset.
+As with its metrics, a partition keeps two instances of its rules: one at the judge's offset and one at the
+fold's offset.
 """
 
 from __future__ import annotations
@@ -142,12 +149,15 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     ordered_since: int = NEVER  # the append time of the record before that offset; see `event_order`
     history: int = 0  # the name of the present history; 0: the partition's first one
     history_epoch: int = 0  # the epoch in which it began
-    # The append time by which periods are sealed until the restore is ended; -1: by each event's own append time.
+    # The append time by which periods are sealed until the restore is ended; -1: by each event's own append
+    # time.
     restored_ns: int = -1
     predecessors: tuple[Predecessor, ...] = ()  # the oldest first
     bills_ns: int = NEVER  # the append time of the record that begins version 12
-    bills_offset: int = 0  # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
-    # Windows and months that start at this instant or later follow version 13. It is 0 in a log that had no features by then.
+    # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
+    bills_offset: int = 0
+    # Windows and months that start at this instant or later follow version 13. It is 0 in a log that had no
+    # features by then.
     terms_ns: int = NEVER
     uncounted_from: int = NEVER  # the first offset at which the entry of a grant is in no cell
     horizons: Horizons = NO_HORIZONS  # reads go by these; they never fall

@@ -1,21 +1,23 @@
 """A partition's metrics at one offset in its log, as arrays for the core.
 
-Each metric uid has a **slot**, numbered in log order and never freed. A code that is deleted and created again gets a new uid and a
-new slot, so the events of the two metrics never mix. A new version of a uid updates its slot: it appends or retires thresholds, and
-newly declared dimension values get the offset from which they count as declared. A grace period can be set once, and applies to the
-events after that record.
+Each metric uid has a **slot**, numbered in log order and never freed. A code that is deleted and created
+again gets a new uid and a new slot, so the events of the two metrics never mix. A new version of a uid
+updates its slot: it appends or retires thresholds, and newly declared dimension values get the offset from
+which they count as declared. A grace period can be set once, and applies to the events after that record.
 
-All other properties of a uid are immutable. New clock changes for a metric's time zone arrive in a record that states when they
-take effect (`zone_from_ns`); without that field the slot keeps its zone. A slot can therefore have two sets of boundaries. `arrays`
-holds the cell boundaries, which never move once an event may lie after them (see `clock_changes`). `calendar` holds the time zone's
-boundaries, which are used to seal periods and to display them. The two sets differ in at most a few past periods.
+All other properties of a uid are immutable. New clock changes for a metric's time zone arrive in a record
+that states when they take effect (`zone_from_ns`); without that field the slot keeps its zone. A slot can
+therefore have two sets of boundaries. `arrays` holds the cell boundaries, which never move once an event may
+lie after them (see `clock_changes`). `calendar` holds the time zone's boundaries, which are used to seal
+periods and to display them. The two sets differ in at most a few past periods.
 
-Periods and days with arithmetic boundaries (UTC days, fixed 30 days, lifetime) need no table. For the others, all boundaries up to
-the end of 64-bit time are computed once per (zone, period type, cycle day) and shared. A lookup estimates the index from the average
-length and then walks one or two steps. Each slot caches its last result.
+Periods and days with arithmetic boundaries (UTC days, fixed 30 days, lifetime) need no table. For the others,
+all boundaries up to the end of 64-bit time are computed once per (zone, period type, cycle day) and shared. A
+lookup estimates the index from the average length and then walks one or two steps. Each slot caches its last
+result.
 
-The leader's judge and the fold each have their own table, because the judge is at the end of the log and the fold is at the applied
-offset.
+The leader's judge and the fold each have their own table, because the judge is at the end of the log and the
+fold is at the applied offset.
 """
 
 from __future__ import annotations
@@ -212,7 +214,9 @@ class SchemaTable:
     # ------------------------------------------------------------ writing
 
     def put(self, record: MetricRecord, offset: int) -> int:
-        """Apply the schema record at `offset` and return its slot. An older version than the known one changes nothing.
+        """Apply the schema record at `offset` and return its slot.
+
+        An older version than the known one changes nothing.
 
         Raises:
             RemoteProtocolError: the new version breaks a rule of `schema.check_update`.
@@ -382,7 +386,10 @@ class SchemaTable:
         return row[Metric.PERIOD_KIND :]
 
     def _put_thresholds(self, slot: int, thresholds: list[AlertThreshold]) -> None:
-        """Append new thresholds, and retire some. Totals refer to thresholds by position, so the known ones must come first."""
+        """Append new thresholds, and retire some.
+
+        Totals refer to thresholds by position, so the known ones must come first.
+        """
         known = self._records[slot]
         try:
             check_thresholds_update(known.schema.thresholds, thresholds)
@@ -408,7 +415,10 @@ class SchemaTable:
         return self._tables[key]
 
     def _place(self, table: Ints, key: Hashable) -> tuple[int, int, int]:
-        """Put a table of boundaries, which `key` identifies, into `bounds` once. Return its place, its number of starts, and their distance."""
+        """Put a table of boundaries, which `key` identifies, into `bounds` once.
+
+        Return its place, its number of starts, and their distance.
+        """
         count, bounds = len(table) - 1, self.arrays.bounds
         for place in self._places:
             if place[1] == count and np.array_equal(bounds[place[0] : place[0] + len(table)], table):
@@ -426,7 +436,8 @@ class SchemaTable:
 
     def copy(self) -> SchemaTable:
         """Return a copy with arrays of its own."""
-        # Records and boundaries never change, and the cache of payloads' metrics refers to this table's arrays.
+        # Records and boundaries never change, and the cache of payloads' metrics refers to this table's
+        # arrays.
         kept: dict[int, Any] = {
             id(one): one for one in (*self._records, self.arrays.bounds, self._bounds_key)
         }
@@ -457,7 +468,10 @@ class SchemaTable:
         return np.array([self._slot_of_code.get(code, -1) for code in codes], dtype=np.int64)
 
     def metrics_of(self, data: npt.NDArray[np.uint8], columns: Ints) -> PayloadMetrics:
-        """Return what is known of a validated payload's metrics. Don't change the result, because it is cached."""
+        """Return what is known of a validated payload's metrics.
+
+        Don't change the result, because it is cached.
+        """
         start, end = int(columns[payload.C_METRIC_ENDS]), int(columns[payload.C_PROPERTY_ENDS])
         # Ends and codes. With the count in front, no two tables have equal bytes.
         key = int(columns[payload.C_METRICS]).to_bytes(2, "little") + data[start:end].tobytes()
@@ -518,7 +532,10 @@ class SchemaTable:
 
     @property
     def sealed_carrying_slots(self) -> set[int]:
-        """The slots whose periods are sealed, and whose amounts carry over. Copies of voided events keep their time, and aren't among them."""
+        """The slots whose periods are sealed, and whose amounts carry over.
+
+        Copies of voided events keep their time, and aren't among them.
+        """
         return self._sealed_carrying and self._sealed_carrying - self.voids_slots
 
     def has_cells_of_parts(self, slot: int) -> bool:

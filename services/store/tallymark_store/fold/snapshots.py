@@ -56,7 +56,10 @@ def _versions_of(rules: LogRules) -> int:
 def meta_of(
     partition: int, applied: int, rules: LogRules, filed: tuple[int, int, int], *, is_whole: bool
 ) -> Ints:
-    """Return a snapshot's figures. `filed` are the cells, entries of sets and alert records that only files have."""
+    """Return a snapshot's figures.
+
+    `filed` are the cells, entries of sets and alert records that only files have.
+    """
     version = SNAPSHOT_VERSION if is_whole else SPILLED_VERSION
     if rules != FIRST:
         version += RULES_VERSIONS + _versions_of(rules)

@@ -1,7 +1,7 @@
 """The in-memory state of a partition's totals: cells, sets, threshold rows and alert records, which the core updates in place.
 
-`FoldState` owns the arrays and their indexes. The core never grows them. Instead it stops, and `FoldState` adds capacity, or reloads
-from a file the unit of cells that an event needs.
+`FoldState` owns the arrays and their indexes. The core never grows them. Instead it stops, and `FoldState`
+adds capacity, or reloads from a file the unit of cells that an event needs.
 """
 
 from __future__ import annotations
@@ -124,7 +124,8 @@ class FoldState:
             entries = core.check_references(self._arrays().native, saved.metrics, saved.combinations)
         if entries < 0:
             raise RemoteProtocolError(
-                f"malformed snapshot of partition {self.spilled.partition}: a cell or set refers to a missing row"
+                f"malformed snapshot of partition {self.spilled.partition}: a cell or set refers to a "
+                "missing row"
             )
         self.cell_index = Index(entries)
         self.member_index = Index(self.member_rows)

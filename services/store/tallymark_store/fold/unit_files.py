@@ -1,7 +1,8 @@
 """Files of spilled units: their in-memory handles, the pieces from which they are built, and scans over them.
 
-The module is pure: it reads a file from mapped bytes, and returns the buffers of a new file with their positions.
-`checkpoints.spilled_files` writes the buffers to disk, and `checkpoints` keeps a file for as long as anything needs it.
+The module is pure: it reads a file from mapped bytes, and returns the buffers of a new file with their
+positions. `checkpoints.spilled_files` writes the buffers to disk, and `checkpoints` keeps a file for as long
+as anything needs it.
 
 A file's header::
 
@@ -67,7 +68,9 @@ class SpilledFile:
     """
 
     def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped. `read` reads them without the mapping.
+        """Open a file by its bytes, which must stay unchanged and mapped.
+
+        `read` reads them without the mapping.
 
         Raises:
             SpilledFileError: the header is damaged, or belongs to another version or partition.
@@ -130,7 +133,10 @@ class SpilledFile:
         return self.data[start:end]
 
     def warm_up(self) -> None:
-        """Copy index and filter to memory, in any thread. Call `SpilledFiles.note_warm` next. Raises DamagedError."""
+        """Copy index and filter to memory, in any thread.
+
+        Call `SpilledFiles.note_warm` next. Raises DamagedError.
+        """
         if self.is_warm:
             return
         tables = self.data[self._tables[0][0] :]
@@ -144,7 +150,10 @@ class SpilledFile:
         self.memory_bytes = len(tables)
 
     def cooled(self) -> SpilledFile:
-        """Return the file as it was when it was opened. A thread may still use this object's index and filter."""
+        """Return the file as it was when it was opened.
+
+        A thread may still use this object's index and filter.
+        """
         mappings.release_pages(self.data)
         cold = copy.copy(self)
         cold.memory_bytes, cold._copies, cold.row = 0, [], self.row.copy()
@@ -152,7 +161,10 @@ class SpilledFile:
         return cold
 
     def damage(self) -> Iterator[int]:
-        """Check the bytes that opening the file didn't check. Yield each damaged block, -1 for sound parts."""
+        """Check the bytes that opening the file didn't check.
+
+        Yield each damaged block, -1 for sound parts.
+        """
         yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
         for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
             block = core.unsound_block(self.row, first, first + _CHECKED_BLOCKS)
@@ -177,8 +189,9 @@ class SpilledFile:
 class SpilledFiles:
     """The files of a partition. Of several files with the same unit, the first has the newest copy.
 
-    The list begins with the files of single months, by their month keys. From the first file that breaks this order on, files
-    are **unsorted**: they are older than the others, and each look-up tries them all. Only earlier releases wrote such files.
+    The list begins with the files of single months, by their month keys. From the first file that breaks this
+    order on, files are **unsorted**: they are older than the others, and each look-up tries them all. Only
+    earlier releases wrote such files.
 
     Attributes:
         table: a row for each file, for the core.
@@ -242,7 +255,10 @@ class SpilledFiles:
         self._use([*self.files[:at], file, *self.files[at:]])
 
     def replace(self, old: Sequence[SpilledFile], new: Sequence[SpilledFile]) -> None:
-        """Replace neighbouring files by new files with their units. New files that replace all unsorted files are listed by month."""
+        """Replace neighbouring files by new files with their units.
+
+        New files that replace all unsorted files are listed by month.
+        """
         at = self.files.index(old[0])
         assert self.files[at : at + len(old)] == list(old)
         files = [*self.files[:at], *new, *self.files[at + len(old) :]]
@@ -269,7 +285,10 @@ class Piece:
     """Units that are being spilled: copies of their records, unsorted."""
 
     def __init__(self, cut: Ints, rows: int, records: int = PIECE_RECORDS) -> None:
-        """Make room for `records`. `cut` says which units are cold, `rows` how many rows of cells may have a set."""
+        """Make room for `records`.
+
+        `cut` says which units are cold, `rows` how many rows of cells may have a set.
+        """
         assert len(cut) == Cut.WORDS
         self.cut = cut
         records = max(records, UNIT_RECORDS_MAX)
@@ -336,7 +355,10 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
 def encode(
     partition: int, parts: Iterator[Ints], records_max: int, units_max: int
 ) -> Iterator[tuple[int, Bytes]]:
-    """Yield the buffers of a file of sorted records, each with its place in the file. The header comes last."""
+    """Yield the buffers of a file of sorted records, each with its place in the file.
+
+    The header comes last.
+    """
     index: Ints = np.zeros((records_max // BLOCK_RECORDS + 1, 3), dtype=np.int64)
     lines = np.zeros((max(1, -(-units_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)  # of the filter
     figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)

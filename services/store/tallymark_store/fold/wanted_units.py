@@ -23,7 +23,10 @@ _UNITS_MAX: Final = 1 << 18  # of one list
 
 
 class WantedUnits:
-    """Ranges of units, each of one account in one file. Any thread may load them, whatever becomes of the files."""
+    """Ranges of units, each of one account in one file.
+
+    Any thread may load them, whatever becomes of the files.
+    """
 
     def __init__(self, spilled: SpilledFiles, rows: Ints) -> None:
         self._files, self._table = spilled.files, spilled.table
@@ -44,7 +47,10 @@ class WantedUnits:
         )
 
     def load(self) -> None:
-        """Read the units' blocks from the disk, and the part of each index that leads to them. Call it in a thread."""
+        """Read the units' blocks from the disk, and the part of each index that leads to them.
+
+        Call it in a thread.
+        """
         self._pages().load()
 
     def _pages(self) -> Pages:
@@ -89,7 +95,10 @@ def units_between(
     accounts: Sequence[int],
     starts: Iterable[tuple[int, int, int]],
 ) -> WantedUnits:
-    """Return some accounts' units of some metrics. `starts` has ranges: 1 for periods or 0 for days, the first start, the end."""
+    """Return some accounts' units of some metrics.
+
+    `starts` has ranges: 1 for periods or 0 for days, the first start, the end.
+    """
     files = [
         (number, is_period, first, end)
         for is_period, first, end in starts

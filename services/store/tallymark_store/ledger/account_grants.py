@@ -179,7 +179,10 @@ class AccountGrants:
         return Source(DEFAULT, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule)
 
     def _open(self, grants: Rows) -> set[int]:
-        """Give the sources the windows that the opening balance has, and those that have kept their ends. Return the opened grants."""
+        """Give the sources the windows that the opening balance has, and those that have kept their ends.
+
+        Return the opened grants.
+        """
         by_offset, opened = self._by_offset, set()
         first = GrantWindows(self._ledger.versions.allowance_at(self.place, 0), self._months)
         for grant in grants[
@@ -241,7 +244,10 @@ class AccountGrants:
         return found
 
     def counter(self, source: Source, time_ns: int) -> Counter:
-        """Return a source's window that has an instant. For the default allowance, instants have to rise across a change of `every`."""
+        """Return a source's window that has an instant.
+
+        For the default allowance, instants have to rise across a change of `every`.
+        """
         # What the default allowance covers in a pause must not count as usage from before the paused grant.
         while source.offset == DEFAULT and self._unopened and self._unopened[-1].starts_ns <= time_ns:
             suspended = self._unopened.pop()
@@ -271,7 +277,10 @@ class AccountGrants:
         return made
 
     def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
-        """Make a plan grant's window that has an instant. With a rollover, the windows before it come first, but for unused ones."""
+        """Make a plan grant's window that has an instant.
+
+        With a rollover, the windows before it come first, but for unused ones.
+        """
         counters, rolls_over = source.counters, plan.rolls_over
         while True:
             last = counters[-1] if counters and rolls_over else None
@@ -295,7 +304,10 @@ class AccountGrants:
                 return made
 
     def _resume(self, first: Counter, plan: PlanGrant, period: Period) -> None:
-        """Give a grant's first window what the grant that it resumes has left. Windows between the two add and age nothing."""
+        """Give a grant's first window what the grant that it resumes has left.
+
+        Windows between the two add and age nothing.
+        """
         unopened = [self._by_offset[plan.resumes]]
         while (last := unopened[-1]).plan and last.plan.resumes and not last.counters:
             unopened.append(self._by_offset[last.plan.resumes])
@@ -373,9 +385,10 @@ class AccountGrants:
     # ------------------------------------------------------------ starting points
 
     def saved(self, time_ns: int) -> list[tuple[int, list[SavedCounter]]]:
-        """Return the windows that a replay needs from an instant on. It has drawn all earlier usage, and no later usage.
+        """Return the windows that a replay needs from an instant on.
 
-        These are each source's last two windows, and the windows whose usage a plan grant has yet to take over.
+        It has drawn all earlier usage, and no later usage. These are each source's last two windows, and the
+        windows whose usage a plan grant has yet to take over.
         """
         inherited = [
             (since_ns, one.starts_ns)
@@ -421,7 +434,8 @@ class AccountGrants:
     def digest_before(self, time_ns: int) -> bytes:
         """Return a digest of everything, other than usage rows and loads, on which a replay up to an instant depends.
 
-        A change that it needlessly reflects costs a longer replay. A change that it misses leaves wrong months.
+        A change that it needlessly reflects costs a longer replay. A change that it misses leaves wrong
+        months.
         """
         resumed = {one.plan.resumes for one in self.sources if one.plan}
         parts: list[object] = [

@@ -46,7 +46,8 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
         if marks.until_ns and fold.rules.version >= TERMS:
             _mark_new_grants(marks, recount, offset)
-            # Usage that has moved within a month changes no month, but may change what the month carries over.
+            # Usage that has moved within a month changes no month, but may change what the month carries
+            # over.
             marks.extend(recount.account, recount.until_ns, offset)
 
 

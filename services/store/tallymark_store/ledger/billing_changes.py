@@ -30,7 +30,8 @@ def check_features(ledger: Ledger) -> None:
         if record.books is None and record.feature.draws and not record.deleted:
             code = record.feature.code
             raise InvalidRequestError(
-                f"the feature {code!r} was saved by a release without billing days: update it once, even with "
+                f"the feature {code!r} was saved by a release without billing days: update it once, even "
+                "with "
                 "unchanged settings",
                 details={"features": [code]},
             )
@@ -47,9 +48,9 @@ def billing_change(
 ) -> SetBilling | None:
     """Return the record that gives an account a billing day and a zone; None where the account has them already.
 
-    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on, or at once if
-    `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier. An account
-    that keeps its day keeps its time of day.
+    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on,
+    or at once if `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or
+    earlier. An account that keeps its day keeps its time of day.
 
     Raises:
         InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
@@ -77,7 +78,8 @@ def billing_change(
         set_ns = set_ns if set_ns < 0 else last.set_ns
     elif not is_today:
         raise InvalidRequestError(
-            "the account already has a billing day, so a change takes effect when its current billing month ends: "
+            "the account already has a billing day, so a change takes effect when its current billing month "
+            "ends: "
             "omit `since`, or give today's date to start a new month immediately"
         )
     elif is_same and since_ns <= last.from_ns <= at_once_ns:

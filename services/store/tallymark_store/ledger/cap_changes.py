@@ -16,16 +16,17 @@ from tallymark_store.ledger.records import OwnCap, SetCaps
 
 
 def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps | None:
-    """Return the record for a call; None where the account has what the call asks for. Raises InvalidRequestError.
+    """Return the record for a call; None where the account has what the call asks for.
 
-    A cap with an end stands in front of the cap without one that has its code. A cap without an end replaces both.
-    A removal removes both, or with `expires_ns` only the cap with an end.
-    A cap without a name keeps the name of the cap that it replaces.
+    Raises InvalidRequestError. A cap with an end stands in front of the cap without one that has its code. A
+    cap without an end replaces both. A removal removes both, or with `expires_ns` only the cap with an end. A
+    cap without a name keeps the name of the cap that it replaces.
     """
     record = ledger.features[place]
     if record.books is None:
         raise InvalidRequestError(
-            f"the feature {call.feature!r} has no usage to cap: no metric draws on it, or it must be updated once"
+            f"the feature {call.feature!r} has no usage to cap: no metric draws on it, or it must be updated "
+            "once"
         )
     if 0 < call.expires_ns <= now_ns:
         raise InvalidRequestError("the cap would have expired already")
@@ -47,7 +48,8 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
         for other in others if call.by_customer else ():
             if shape_of(other.cap, 0) == shape_of(call.cap, 0) and _is_higher(call.cap, other.cap):
                 raise InvalidRequestError(
-                    f"a customer's cap can't be higher than the cap {other.cap.code!r}, which counts the same usage"
+                    f"a customer's cap can't be higher than the cap {other.cap.code!r}, which counts the "
+                    "same usage"
                 )
     elif new == old:
         _check_removal(call, others)

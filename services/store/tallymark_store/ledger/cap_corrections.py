@@ -1,7 +1,7 @@
 """Gives caps their room back when usage is voided or corrected, and takes it again when a correction is reverted (ADR 38).
 
-An event is in the counts of the caps that held when it was stored. A count can outlive its cap and be used by a later one, so the
-present caps don't say which counts have the event.
+An event is in the counts of the caps that held when it was stored. A count can outlive its cap and be used by
+a later one, so the present caps don't say which counts have the event.
 """
 
 from __future__ import annotations

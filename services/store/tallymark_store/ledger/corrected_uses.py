@@ -1,10 +1,11 @@
 """Applies a correction step to grants: events that it removes are refunded, and events that it restores are charged again.
 
-Refunds follow the same rule as voids (`given_back`). An account's events that fall in the same grant, window and month are refunded
-together.
+Refunds follow the same rule as voids (`given_back`). An account's events that fall in the same grant, window
+and month are refunded together.
 
-A grant keeps two windows. An event from an earlier window refunds overage first, then credits. `Step.refunded` records how much of
-each was refunded by corrections in a month, and a restored event is charged no more than that.
+A grant keeps two windows. An event from an earlier window refunds overage first, then credits.
+`Step.refunded` records how much of each was refunded by corrections in a month, and a restored event is
+charged no more than that.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class CorrectedUses(NamedTuple):
         ]
 
     def _alike(self, uses: Ints) -> Iterator[tuple[Voided, Cost]]:
-        """Yield an event for each set of events that are alike, with the cost of all. Rows of one account and feature are neighbours."""
+        """Yield an event for each set of events that are alike, with the cost of all.
+
+        Rows of one account and feature are neighbours.
+        """
         changes = (np.diff(uses[:, : Use.OFFSET], axis=0) != 0).any(axis=1)
         for rows in np.split(uses, np.flatnonzero(changes) + 1) if len(uses) else ():
             account, uid, has_books = rows[0, : Use.OFFSET].tolist()

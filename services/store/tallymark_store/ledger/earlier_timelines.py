@@ -18,7 +18,10 @@ from tallymark_store.ledger.rules.phases import (
 
 
 def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
-    """Return the facts that give a timeline. A change that is scheduled for the end of the account's month waits for the term's end."""
+    """Return the facts that give a timeline.
+
+    A change that is scheduled for the end of the account's month waits for the term's end.
+    """
     found: list[Fact] = []
     previous = paid = NO_PLAN
     is_in_trial = (phase_at(timeline, now_ns) or NO_PLAN).trial_ends_ns

@@ -1,7 +1,7 @@
 """Reads the months of accounts wherever they lie: in the ledger's tables, or shed to month records (ADR 50).
 
-One record has a chain's months that end in one UTC month, and the starting point before them. Reads are right without
-`load`, which only keeps them from waiting for the disk.
+One record has a chain's months that end in one UTC month, and the starting point before them. Reads are right
+without `load`, which only keeps them from waiting for the disk.
 """
 
 from __future__ import annotations
@@ -124,7 +124,10 @@ class EndedMonths(NamedTuple):
     records: MonthRecords
 
     def shed_months(self, starts: Period) -> list[int]:
-        """Return the UTC months with records that may have the accounts' months which start in a range. No file is read."""
+        """Return the UTC months with records that may have the accounts' months which start in a range.
+
+        No file is read.
+        """
         shed = self.ledger.shed
         if shed.latest_ns <= starts.start_ns:
             return []

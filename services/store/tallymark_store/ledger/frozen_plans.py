@@ -12,8 +12,8 @@ from tallymark_store.ledger.state import Ledger
 def plans_to_freeze(fold: Fold, ledger: Ledger, record: SubscriptionChanges) -> list[FrozenPlans]:
     """Return the plan lines of the closed bills that a record will reach.
 
-    Only a file says whether a bill stores its lines or has frozen ones, so all bills get them, and a read takes the oldest.
-    The ledger must lack the record, and the fold must have all closings.
+    Only a file says whether a bill stores its lines or has frozen ones, so all bills get them, and a read
+    takes the oldest. The ledger must lack the record, and the fold must have all closings.
     """
     closed, since, found = fold.bills.closed, dict[int, int](), []
     for change in record.changes:

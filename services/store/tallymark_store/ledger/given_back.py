@@ -1,8 +1,9 @@
 """Refunds to an account what its voided events used of a feature.
 
-A voiding event is a copy of the voided event, and names that event's place in the log and its append time. The cost is computed from
-the feature as it was at that place. Refunds apply to features that aren't recounted (`versions`): features in logs before rules
-version 12, and features without monthly usage and overage tracking.
+A voiding event is a copy of the voided event, and names that event's place in the log and its append time.
+The cost is computed from the feature as it was at that place. Refunds apply to features that aren't recounted
+(`versions`): features in logs before rules version 12, and features without monthly usage and overage
+tracking.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ def voided_events(
 
 
 def _amends(data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, voided: VoidedPlace) -> bool:
-    """Return whether an event of a payload is stored in place of a voided one. Such an event comes right before the copy."""
+    """Return whether an event of a payload is stored in place of a voided one.
+
+    Such an event comes right before the copy.
+    """
     if event < 0 or (verdicts is not None and verdicts[event]):
         return False
     return read_event(data, columns, event).id == encode_event_id(
@@ -137,7 +141,8 @@ def give_back(
 ) -> None:
     """Give back what an event had used without books: first of its overage, then of grants, the last used one first.
 
-    A grant whose window is over gets nothing back. But that grant may have the event's overage, and overage was no use of other grants.
+    A grant whose window is over gets nothing back. But that grant may have the event's overage, and overage
+    was no use of other grants.
 
     Args:
         tables: of the ledger.
@@ -188,11 +193,12 @@ def give_back_with_books(
 ) -> int:
     """Take an event's cost out of its month: first out of the overage, which is posted, then out of the grants of its time.
 
-    The arguments are those of `give_back`, the windows of the account's grants, and the event that amends this one.
+    The arguments are those of `give_back`, the windows of the account's grants, and the event that amends
+    this one.
 
     Returns:
-        The part of the cost that stays for the amended event. In the same windows only the difference is given back or drawn, because
-        these may be forgotten, or have a lower amount by now.
+        The part of the cost that stays for the amended event. In the same windows only the difference is
+        given back or drawn, because these may be forgotten, or have a lower amount by now.
     """
     time_ns = min(voided.time_ns, voided.stored_ns)
     month_row = core.find_month(tables.native, rows[0], time_ns) if rows else -1
@@ -212,7 +218,8 @@ def give_back_with_books(
     if amended is not None and is_in_month and sources_at(amended.time_ns).windows == sources.windows:
         kept = min(cost, max(amended.cost, 0))
         cost -= kept
-    # The windows say whether there was overage at the event's time. The month does where they are forgotten, or where there were none.
+    # The windows say whether there was overage at the event's time. The month does where they are forgotten,
+    # or where there were none.
     is_known = sources.are_remembered and not month["bare_start"] <= voided.offset < month["bare_end"]
     less_over = max(min(cost, over, sources.beyond if is_known else cost), cost - included)
     sources.lower_overage(less_over)

@@ -70,7 +70,10 @@ def make_grants(
 
 
 def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, offset: int) -> None:
-    """Make the recounts due for new grants that may cover shed usage. The core knows only the rows in the tables."""
+    """Make the recounts due for new grants that may cover shed usage.
+
+    The core knows only the rows in the tables.
+    """
     firsts = [
         core.first_grant(ledger.tables.native, account, place)
         for account, (place, starts_ns) in zip(
@@ -129,7 +132,8 @@ def _change(ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int,
     if terms.overage_max is not None:
         grant["overage_max"] = terms.overage_max
     if terms.expires_ns is not None:
-        # Events used the grant until now, also where the change names an earlier end: a voided one gives back to this grant alone.
+        # Events used the grant until now, also where the change names an earlier end: a voided one gives back
+        # to this grant alone.
         was_until_ns = min(int(grant["expires_ns"]), append_ns)
         grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
 

@@ -1,6 +1,7 @@
-"""Reads the grants that a payload's events create. Terms are parsed once per property set, because many accounts get the same terms.
+"""Reads the grants that a payload's events create.
 
-Other events of a grants metric change a grant, or begin or end a reservation. Those events are rare, and are read individually.
+Terms are parsed once per property set, because many accounts get the same terms. Other events of a grants
+metric change a grant, or begin or end a reservation. Those events are rare, and are read individually.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ def read_grants(
 ) -> GrantEvents:
     """Find the events that `GrantEvents` has.
 
-    `holders` has by a metric's slot the feature whose grants are its events. With `adds`, a grant that comes once is beside the default
-    allowance.
+    `holders` has by a metric's slot the feature whose grants are its events. With `adds`, a grant that comes
+    once is beside the default allowance.
     """
     place_of = np.array([holders.get(slot, -1) for slot in slots.tolist()], np.int64)
     places = place_of[metric_numbers(data, columns)]

@@ -51,7 +51,8 @@ class MetricUses:
     """The features of a partition's metrics, by the slots of the metrics.
 
     Attributes:
-        schema_changes: the count of changes of metrics that the tables know; -1 if the tables are out of date.
+        schema_changes: the count of changes of metrics that the tables know; -1 if the tables are out of
+            date.
         drawing: how a metric's events use a feature up.
         draws: the same by event time, also for loads.
         sources: the loads among these.

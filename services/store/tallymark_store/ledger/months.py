@@ -64,7 +64,10 @@ def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: 
 def months_with_usage(
     ended: EndedMonths, place: int, spec: PeriodSpec, now_ns: int, cursor: int
 ) -> MonthsPage:
-    """Return a page of the months that a period stands for, in which accounts have used a feature. The cursor is an account."""
+    """Return a page of the months that a period stands for, in which accounts have used a feature.
+
+    The cursor is an account.
+    """
     ledger, rows = ended.ledger, []
     zone, starts = ledger.features[place].zone, starts_of(ledger, place, spec, now_ns)
     common = {month.start_ns for month in NO_BILLINGS.named(spec, now_ns, zone)}
@@ -85,7 +88,10 @@ def months_with_usage(
 
 
 def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None = None) -> MonthsPage:
-    """Return a page of the accounts with a billing day, each with some of its months. The cursor is a row's number."""
+    """Return a page of the accounts with a billing day, each with some of its months.
+
+    The cursor is a row's number.
+    """
     billings = ledger.billings
 
     def rows_of(account: int) -> list[MonthRow]:

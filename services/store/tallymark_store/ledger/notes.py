@@ -1,6 +1,7 @@
 """Per-account facts that a recount needs and that the rows of grants and months don't keep.
 
-Notes carry the offset of their record, so the notes of uncommitted records come last. They leave memory with their months (ADR 50).
+Notes carry the offset of their record, so the notes of uncommitted records come last. They leave memory with
+their months (ADR 50).
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class KeptWindow(_Note, frozen=True, tag="window"):
 
 
 class SealedMonth(_Note, frozen=True, tag="sealed"):
-    """A month as it was when a grace period closed it. Only a month that a recount has changed since has this note."""
+    """A month as it was when a grace period closed it.
+
+    Only a month that a recount has changed since has this note.
+    """
 
     start_ns: int
     included: bytes  # 16 bytes, as the next field
@@ -72,7 +76,10 @@ class Settled(_Note, frozen=True, tag="settled"):
 
 
 class Moved(_Note, frozen=True, tag="moved"):
-    """A join has moved the rest of a grant to another account. Its amount and its expiry would change nothing there."""
+    """A join has moved the rest of a grant to another account.
+
+    Its amount and its expiry would change nothing there.
+    """
 
     grant: int  # as in `FormerTerms`
 

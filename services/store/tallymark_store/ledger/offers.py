@@ -19,7 +19,10 @@ Drawable = tuple[Source, Counter]  # a grant, and one of its windows
 
 
 class Offers:
-    """Orders one account's grants of a feature. A plan grant's window that began before `terms_ns` is like any grant's."""
+    """Orders one account's grants of a feature.
+
+    A plan grant's window that began before `terms_ns` is like any grant's.
+    """
 
     def __init__(self, ledger: Ledger, account: int, place: int, plans: Sequence[PlanGrant]) -> None:
         self._terms_ns = ledger.terms_ns
@@ -38,7 +41,10 @@ class Offers:
         return tranches_of(plan, window, carried, time_ns, self._zone if billing is None else billing.zone)
 
     def draw(self, windows: Sequence[Drawable], time_ns: int, cost: int) -> list[tuple[Source, int]]:
-        """Use some windows up, by the terms of an instant. Return how much of the cost each grant has covered."""
+        """Use some windows up, by the terms of an instant.
+
+        Return how much of the cost each grant has covered.
+        """
         if len(windows) == 1:  # there is no order to find
             ((source, counter),) = windows
             amount = source.amount_in(counter, time_ns)

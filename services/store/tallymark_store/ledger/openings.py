@@ -13,7 +13,9 @@ from tallymark_store.ledger.tables import MONTH, WHOLE_GRANT, Rows, Tables
 
 
 class Openings:
-    """The opening balances of one ledger. Its arrays are sorted by account; they are replaced, and never changed.
+    """The opening balances of one ledger.
+
+    Its arrays are sorted by account; they are replaced, and never changed.
 
     Attributes:
         grants: WHOLE_GRANT.

@@ -1,7 +1,8 @@
 """Works out how much of an account's reservations lies on amounts that have ended, and so holds nothing of the present balance.
 
-A replay settles the reservations in full, as `reserved_usage` will. The result stays valid until the account's next change of
-grants or its next recount, because usage of the running interval draws on no ended amount.
+A replay settles the reservations in full, as `reserved_usage` will. The result stays valid until the
+account's next change of grants or its next recount, because usage of the running interval draws on no ended
+amount.
 """
 
 from __future__ import annotations

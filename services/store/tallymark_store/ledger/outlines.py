@@ -1,7 +1,8 @@
 """Gives the core what it needs, besides the rows of grants, to find the intervals of late events (`intervals.c`).
 
-That is the default allowances of the features, and an **outline** of each account whose rows don't tell its history: its plan or a
-grant has changed, it has windows that don't follow the calendar, or one of its loads counts only for some periods.
+That is the default allowances of the features, and an **outline** of each account whose rows don't tell its
+history: its plan or a grant has changed, it has windows that don't follow the calendar, or one of its loads
+counts only for some periods.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ def _with_room(rows: Ints, count: int) -> Ints:
 
 
 class Outlines:
-    """The terms and outlines of one ledger. They hold from a call of `serve` until `forget`, while only events are drawn.
+    """The terms and outlines of one ledger.
+
+    They hold from a call of `serve` until `forget`, while only events are drawn.
 
     Attributes:
         is_in_use: whether `forget` is due.

@@ -19,7 +19,10 @@ class OverageChanges:
         self._withheld: Sums[int] = Sums()
 
     def replace(self, rows: Sequence[UsageRow], interval: Period, *, over: int, withheld: int) -> None:
-        """Replace what the rows of an interval have posted. The difference gets the time of the interval's last event."""
+        """Replace what the rows of an interval have posted.
+
+        The difference gets the time of the interval's last event.
+        """
         last_ns = max([row.last_ns for row in rows if row.last_ns < interval.end_ns] or [rows[0].start_ns])
         self._over[last_ns] += over
         self._withheld[last_ns] += withheld

@@ -1,7 +1,7 @@
 """Decides whether an account that is on course to run out gets an alert, and applies the record of such alerts (ADR 57).
 
-The leader finds the accounts, because the pace rests on the fold. Its record leaves a posting and a note on every
-replica. The note keeps any later leader from raising the alert again.
+The leader finds the accounts, because the pace rests on the fold. Its record leaves a posting and a note on
+every replica. The note keeps any later leader from raising the alert again.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from tallymark_store.ledger.postings import PACE
 from tallymark_store.ledger.records import PaceAlert
 from tallymark_store.ledger.tables import Tables
 
-# One-time grants have no reset, so every account that uses them runs out some day. The alert comes so long before.
+# One-time grants have no reset, so every account that uses them runs out some day. The alert comes so long
+# before.
 _NOTICE_NS: Final = 14 * DAY_NS
 
 

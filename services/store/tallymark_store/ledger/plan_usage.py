@@ -1,7 +1,7 @@
 """Divides an account's month of a feature among the plan lines of its bill. Read-only.
 
-A line's `included` is what its own allowance has covered. Overage goes on one line. What no line has is the **remainder**: it
-belongs to grants, and to a default allowance that is no plan's.
+A line's `included` is what its own allowance has covered. Overage goes on one line. What no line has is the
+**remainder**: it belongs to grants, and to a default allowance that is no plan's.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ class PlanUsage:
     def _parts(
         self, plans: list[PlanLine], place: int, month: FeatureLine
     ) -> list[tuple[PlanLine, FeatureLine]]:
-        """Return the lines that have a part of a month, each with its part. The cheapest way that is exact finds them."""
+        """Return the lines that have a part of a month, each with its part.
+
+        The cheapest way that is exact finds them.
+        """
         having = [line for line in plans if self._may_include(line, place)]
         if not having:
             return []
@@ -146,7 +149,10 @@ class PlanUsage:
     # ------------------------------------------------------------ any bill
 
     def _replayed(self, plans: list[PlanLine], place: int, month: FeatureLine, last: int) -> list[_Figures]:
-        """Return the figures of each line, and then of the remainder. `last` is the last line that may have the feature."""
+        """Return the figures of each line, and then of the remainder.
+
+        `last` is the last line that may have the feature.
+        """
         self.has_replayed = True
         found = [[0, 0, 0] for _ in range(len(plans) + 1)]
         for use in uses_of(self._ended, self._account, place, Period(month.start_ns, month.end_ns)):
@@ -176,8 +182,8 @@ class PlanUsage:
     def _default_line(self, plans: list[PlanLine], place: int, time_ns: int) -> int:
         """Return `_line_of` for the default allowance: the first default line since which the allowance holds without a break.
 
-        The allowance outlasts a line under a plan that lacks the feature, and in a version that leaves it the same. No usage
-        row ends then. If such a plan comes first, the next default line has its usage.
+        The allowance outlasts a line under a plan that lacks the feature, and in a version that leaves it the
+        same. No usage row ends then. If such a plan comes first, the next default line has its usage.
         """
         versions = self._ledger.versions.allowances(place)
         following = bisect_right(versions, time_ns, key=itemgetter(0))

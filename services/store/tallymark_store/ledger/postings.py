@@ -1,11 +1,12 @@
 """Queues overage and alerts until the leader writes them to the log.
 
-A record that causes overage or an alert leaves **postings** in the ledger of every replica. The leader stores them in the next record
-as events of the feature's metrics, and that record's chunk states up to which number they are posted. A new leader stores any
-remaining postings. Each posting therefore becomes exactly one event, despite failures.
+A record that causes overage or an alert leaves **postings** in the ledger of every replica. The leader stores
+them in the next record as events of the feature's metrics, and that record's chunk states up to which number
+they are posted. A new leader stores any remaining postings. Each posting therefore becomes exactly one event,
+despite failures.
 
-Overage that the account hasn't agreed to pay for is **withheld**. Its posting becomes a second event, of the feature's alerts metric,
-whose other events have the value 0 (ADR 48).
+Overage that the account hasn't agreed to pay for is **withheld**. Its posting becomes a second event, of the
+feature's alerts metric, whose other events have the value 0 (ADR 48).
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ _MARK_NAMES: Final = {BELOW: "below", PACE: "runs_out_ns"}  # of the properties 
 
 
 class Postings:
-    """Says which postings of a ledger's tables are in the log. Postings are numbered from the partition's first one on.
+    """Says which postings of a ledger's tables are in the log.
+
+    Postings are numbered from the partition's first one on.
 
     Attributes:
         posted: the number of the first posting that isn't in the log.
@@ -111,7 +114,8 @@ def payload_of(
         codes: of their metrics, by `metric_keys`.
         end: the number behind the last posting.
         now_ns: the append time.
-        month_of: returns the month of an account, a feature's place and an instant: the period of an alert where no grant recurs.
+        month_of: returns the month of an account, a feature's place and an instant: the period of an alert
+            where no grant recurs.
     """
     keys = sorted(codes)
     has_amount = (rows["kind"] == OVERAGE) | (rows["kind"] == _WITHHELD)

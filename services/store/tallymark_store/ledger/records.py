@@ -46,7 +46,10 @@ _Wide = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number
 
 
 class PlanUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a plan's grant has in its current window besides its amount. The fields are those of `windows.PlanState`."""
+    """What a plan's grant has in its current window besides its amount.
+
+    The fields are those of `windows.PlanState`.
+    """
 
     carried: Carried
     overage_max: Word
@@ -98,7 +101,10 @@ class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Shedding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a recount changes of a chain's shed months. The tables lose the months before the summary's starting point."""
+    """What a recount changes of a chain's shed months.
+
+    The tables lose the months before the summary's starting point.
+    """
 
     summary: bytes  # a `ShedSummary`
     records: list[tuple[int, bytes]]  # each `EndedMonth` after its month
@@ -156,7 +162,10 @@ class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):
 class SubscriptionChanges(
     msgspec.Struct, frozen=True, tag="subscriptions", forbid_unknown_fields=True, omit_defaults=True
 ):
-    """Accounts subscribe, cancel or are migrated. No event before the record is timed at its append time or later."""
+    """Accounts subscribe, cancel or are migrated.
+
+    No event before the record is timed at its append time or later.
+    """
 
     changes: list[TimelineChange]
     plan: PlanRecord | None = None  # a version that the changes name, and no earlier record has
@@ -181,7 +190,10 @@ class SetCaps(msgspec.Struct, frozen=True, tag="caps", forbid_unknown_fields=Tru
 
 
 class PaceAlert(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An account is on course to run out. The amounts and the window are those of the core's `tm_account_row`."""
+    """An account is on course to run out.
+
+    The amounts and the window are those of the core's `tm_account_row`.
+    """
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     runs_out_ns: Word

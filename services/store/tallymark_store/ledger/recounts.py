@@ -220,7 +220,10 @@ class _Recounter(Replayer):
         )
 
     def _changed_rows(self, kept: Iterable[UsageRow], count: int) -> list[RowUse]:
-        """Return those of a chain's new rows that differ from the stored ones. The newest row comes first: most events are in it."""
+        """Return those of a chain's new rows that differ from the stored ones.
+
+        The newest row comes first: most events are in it.
+        """
         rows = sorted(kept, reverse=True)
         rows += [FREE] * (count - len(rows))
         stored = [FREE] * (len(rows) - len(self._stored)) + self._stored
@@ -294,7 +297,10 @@ class _Recounter(Replayer):
         return [found[start_ns] for start_ns in sorted(found)]
 
     def _is_spanned(self, time_ns: int) -> bool:
-        """Return whether a stored row has usage from both sides of an instant. A month that ends there has no figures yet."""
+        """Return whether a stored row has usage from both sides of an instant.
+
+        A month that ends there has no figures yet.
+        """
         rows = (*self._shed_rows, *self._stored)
         return any(row.cost and row.start_ns < time_ns <= row.last_ns for row in rows)
 

@@ -1,7 +1,8 @@
 """Replays an account's usage rows in event time against the grants in force at each time (ADR 35). Read-only.
 
-The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant causes a change within a
-row's interval, the row has to be **measured** from raw events. Until then the row counts at its start time, and the recount stays due.
+The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant
+causes a change within a row's interval, the row has to be **measured** from raw events. Until then the row
+counts at its start time, and the recount stays due.
 
 A replay begins at a starting point, and makes another one at the end of each month that is shed (`shedding`).
 """
@@ -84,7 +85,10 @@ def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherite
 
 
 def uses_of(ended: EndedMonths, account: int, place: int, month: Period) -> list[Use]:
-    """Return an account's usage of a feature in one of its months, in the order of time. The account has a grant, or usage."""
+    """Return an account's usage of a feature in one of its months, in the order of time.
+
+    The account has a grant, or usage.
+    """
     replayer, reach = Replayer(ended.ledger, account, place, gives_up=True), None
     if month.start_ns < replayer.terms.shed.point.time_ns:
         reach = next(reaches(ended, replayer.terms, month))._replace(rejoins=None)
@@ -176,7 +180,10 @@ class Replayer:
         return room
 
     def _replay(self, rows: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
-        """Replay the rows, one interval after the other. No row has the usage of the `pending` settlements."""
+        """Replay the rows, one interval after the other.
+
+        No row has the usage of the `pending` settlements.
+        """
         for source in {row.source for row in rows} - self._spans.keys():
             self._spans[source] = self.terms.load_spans(source)
         notes = [note for note in self._notes if isinstance(note, Settled)]
@@ -206,7 +213,10 @@ class Replayer:
     # ------------------------------------------------------------ starting points
 
     def _begin(self, reach: Reach | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
-        """Go to the start of a reach, or else to the starting point in memory. Return the rows from there on."""
+        """Go to the start of a reach, or else to the starting point in memory.
+
+        Return the rows from there on.
+        """
         if reach is not None:
             self._reach, self._last_point, self._point = reach, reach.start, reach.start
             self._shed_rows = [row for record in reach.records.values() for row in record.rows]
@@ -286,7 +296,8 @@ class Replayer:
         unmeasured_count = len(self._unmeasured)
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
-            # While a row waits to be measured, the voids of its events go to later rows, whose costs they may cancel.
+            # While a row waits to be measured, the voids of its events go to later rows, whose costs they may
+            # cancel.
             if spans_change and (row.cost or self._unmeasured) and self._is_measurable(row):
                 from_ns = row.start_ns if row.source == UNMEASURED else interval.end_ns
                 self._unmeasured.append(Period(from_ns, row.last_ns + 1))
@@ -319,7 +330,10 @@ class Replayer:
         month: MonthSums,
         reserved: Sequence[tuple[Source, int]] = (),
     ) -> int:
-        """Use grants up, or give back to them. Return the change of the overage. Ended windows have covered `reserved`."""
+        """Use grants up, or give back to them.
+
+        Return the change of the overage. Ended windows have covered `reserved`.
+        """
         terms = self.terms
         windows = [(source, terms.counter(source, time_ns)) for source in sources]
         if len(windows) > 1:
@@ -346,7 +360,10 @@ class Replayer:
 
 
 def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
-    """Return the rows that aren't free in the order of time. Rows of one source and range become one, so a row and its opposite cancel."""
+    """Return the rows that aren't free in the order of time.
+
+    Rows of one source and range become one, so a row and its opposite cancel.
+    """
     found: dict[tuple[int, int, int], UsageRow] = {}
     for row in rows:
         if row.last_ns >= row.start_ns:
@@ -365,7 +382,10 @@ def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
 
 
 def _give_back(counters: list[Counter], amount: int, month: MonthSums) -> int:
-    """Take usage out of an opening balance: first out of the overage, then out of the grants. Return the change of the overage."""
+    """Take usage out of an opening balance: first out of the overage, then out of the grants.
+
+    Return the change of the overage.
+    """
     amount = min(amount, month.included + month.over)
     is_known = any(counter.used or counter.beyond for counter in counters) and all(
         counter.is_remembered for counter in counters

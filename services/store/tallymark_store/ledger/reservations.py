@@ -1,7 +1,8 @@
 """Reservations: amounts of features that are held for an account until they are settled, released or expired.
 
-Reservations are part of the ledger: they are at the judge's offset, and changes by uncommitted records are tracked for rollback.
-Expiry is passive: a reservation no longer counts for records appended at or after its expiry time, and nothing runs at that time.
+Reservations are part of the ledger: they are at the judge's offset, and changes by uncommitted records are
+tracked for rollback. Expiry is passive: a reservation no longer counts for records appended at or after its
+expiry time, and nothing runs at that time.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ class Held(NamedTuple):
 
     @property
     def kept_ns(self) -> int:
-        """Until when the ledger keeps the reservation. A client's queue may deliver a settlement long after its time."""
+        """Until when the ledger keeps the reservation.
+
+        A client's queue may deliver a settlement long after its time.
+        """
         return self.expires_ns + _LATE_SETTLEMENT_NS if self.outlasts_ns else self.expires_ns
 
 

@@ -1,10 +1,11 @@
 """Lets settled usage draw on what its reservation had reserved, where that has ended before the usage (ADR 35).
 
-Each window that was in force when the reservation was made, and has ended since, covers as much of the settled usage as it
-had left at its end. The rest draws at its own time. All of it counts in the month of its own time, so no earlier bill changes.
+Each window that was in force when the reservation was made, and has ended since, covers as much of the
+settled usage as it had left at its end. The rest draws at its own time. All of it counts in the month of its
+own time, so no earlier bill changes.
 
-A settlement leaves a note, and the instant of its usage becomes an interval of its own. A void or a correction of the usage
-changes the cost of that interval, and so what the note can draw.
+A settlement leaves a note, and the instant of its usage becomes an interval of its own. A void or a
+correction of the usage changes the cost of that interval, and so what the note can draw.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ def _ends_at(terms: AccountGrants, window: Drawable, time_ns: int) -> bool:
 
 
 class ReservedUsage:
-    """The settlements of one account and feature during a replay. The `pending` settlements have no usage rows yet."""
+    """The settlements of one account and feature during a replay.
+
+    The `pending` settlements have no usage rows yet.
+    """
 
     def __init__(
         self,
@@ -69,12 +73,16 @@ class ReservedUsage:
             if row.source == OWN and row.start_ns in instants:
                 self._costs[row.start_ns] += row.cost
         self._covered: defaultdict[int, list[tuple[Source, int]]] = defaultdict(list)  # by the same instant
-        # A heap of instants. Each has whether a reservation begins or windows end, the usage's instant, and the note.
+        # A heap of instants. Each has whether a reservation begins or windows end, the usage's instant, and
+        # the note.
         self._due = sorted((note.made_ns, True, note.used_ns, number) for number, note in enumerate(notes))
         self._ended: dict[int, dict[int, list[Drawable]]] = {}  # `ended_windows` by the note
 
     def draw_until(self, time_ns: int) -> None:
-        """Draw on the windows that end by an instant. The replay has drawn all earlier usage, and no later usage."""
+        """Draw on the windows that end by an instant.
+
+        The replay has drawn all earlier usage, and no later usage.
+        """
         while self._due and self._due[0][0] <= time_ns:
             due_ns, begins, used_ns, number = heapq.heappop(self._due)
             if begins:

@@ -71,7 +71,10 @@ def note_if_ended(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Note a settlement for `reserved_usage` if something that it had reserved has ended. Its events aren't drawn yet."""
+    """Note a settlement for `reserved_usage` if something that it had reserved has ended.
+
+    Its events aren't drawn yet.
+    """
     first, end, account, place, held = settlement
     if not held.made_ns or place not in ledger.versions.beginnings:
         return

@@ -1,6 +1,7 @@
 """Decides whether an account's present terms cover the shares that clients answer takes from (ADR 39).
 
-The answer follows from the balance alone. So every kind of change ends a share, and no change has to report itself.
+The answer follows from the balance alone. So every kind of change ends a share, and no change has to report
+itself.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ def _covers_reservations(ledger: Ledger, account: int, place: int, now_ns: int) 
 
 
 def _may_outlast_amount(ledger: Ledger, account: int, place: int, now_ns: int) -> bool:
-    """Return whether a usable share may lie on an amount that has ended. Its takes would draw on a balance that it doesn't hold."""
+    """Return whether a usable share may lie on an amount that has ended.
+
+    Its takes would draw on a balance that it doesn't hold.
+    """
     outlasting = ledger.outlasting.of(account, place, now_ns)
     since_ns = now_ns - limits.SHARE_USABLE_SECONDS * SECOND_NS
     return outlasting.covered > 0 and any(since_ns < held.made_ns for _, held in outlasting.ends)

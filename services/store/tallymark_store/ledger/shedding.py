@@ -1,7 +1,8 @@
 """Decides which shed months a recount replays, and which months it sheds (ADR 50). Read-only.
 
-A recount starts at the last starting point before the change. It replays month records until it finds the same starting point
-as the next record has, and then goes on from the starting point in memory. Shedding is a recount that moves this point forward.
+A recount starts at the last starting point before the change. It replays month records until it finds the
+same starting point as the next record has, and then goes on from the starting point in memory. Shedding is a
+recount that moves this point forward.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class Reach(NamedTuple):
 
     start: StartingPoint
     records: Mapping[int, EndedMonth]  # by month
-    # The starting point of the next record, which the replay expects to find again; None: it goes on to the tables.
+    # The starting point of the next record, which the replay expects to find again; None: it goes on to the
+    # tables.
     rejoins: StartingPoint | None = None
 
 
@@ -93,7 +95,10 @@ def months_to_load(terms: AccountGrants, changed: Period) -> range:
 
 
 def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: int = 0) -> Iterator[Reach]:
-    """Yield ever longer reaches that cover a range of time, and at first some records beyond. The last one rejoins nothing."""
+    """Yield ever longer reaches that cover a range of time, and at first some records beyond.
+
+    The last one rejoins nothing.
+    """
     shed, read = terms.shed, dict[int, EndedMonth | None]()
 
     def records_from(first: int) -> Iterator[tuple[int, EndedMonth]]:

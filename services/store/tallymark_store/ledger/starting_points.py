@@ -1,6 +1,7 @@
 """Starting points: the balances from which recounts go on once a chain's ended months are shed to month records (ADR 50).
 
-Memory keeps one summary for each chain with shed months. Like the rest of the ledger, the summaries are at the judge's offset.
+Memory keeps one summary for each chain with shed months. Like the rest of the ledger, the summaries are at
+the judge's offset.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class StartingPoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     time_ns: int  # the end of the account's last month that ends in or before `month`
     month: int  # the UTC month of the record that ends here
-    # `AccountGrants.digest_before` of that instant; None: no replay can start here, as a settlement has drawn across it.
+    # `AccountGrants.digest_before` of that instant; None: no replay can start here, as a settlement has drawn
+    # across it.
     terms: bytes | None
     rule: int = 0  # as in `Source`
     counters: list[tuple[int, list[SavedCounter]]] = []  # after the offset of their source
@@ -76,7 +78,8 @@ class ShedSummaries:
 
     Attributes:
         latest_ns: no starting point is later.
-        unfolded: by month and account, the month records of log records that the fold lacks, the oldest first.
+        unfolded: by month and account, the month records of log records that the fold lacks, the oldest
+            first.
         memory_bytes: about the memory of the summaries.
     """
 
@@ -87,7 +90,8 @@ class ShedSummaries:
         self._by_place: dict[int, dict[int, bytes]] = {}  # by account
         self._with_loads: set[tuple[int, int]] = set()  # the chains that have had a `ShedLoad`
         self._loads: set[int] = set()  # their sources
-        # By uncommitted records: offset, account, place, the former summary, and the months of the new month records.
+        # By uncommitted records: offset, account, place, the former summary, and the months of the new month
+        # records.
         self._changes: deque[tuple[int, int, int, bytes | None, list[int]]] = deque()
         stored = msgspec.msgpack.decode(encoded, type=dict[int, dict[int, bytes]]) if encoded else {}
         for place, summaries in stored.items():

@@ -154,7 +154,10 @@ class Ledger:
             self._use_caps()
 
     def take_rules(self, offset: int, append_ns: int, version: int) -> None:
-        """Begin to recount the features with books, if the log's rules from an offset on say so. What they have is their opening balance."""
+        """Begin to recount the features with books, if the log's rules from an offset on say so.
+
+        What they have is their opening balance.
+        """
         if self.features:
             self.tables.use(billings=self.billings.native)
         places = [
@@ -222,7 +225,10 @@ class Ledger:
         self.feature_rows.move_to(now_ns)
 
     def count_reservations(self, account: int, place: int, now_ns: int) -> bool:
-        """Count an account's reservations towards its caps, until `Caps.end_judging`. Return whether it has any."""
+        """Count an account's reservations towards its caps, until `Caps.end_judging`.
+
+        Return whether it has any.
+        """
         assert self.caps is not None, "the feature has caps"
         running = [
             one
@@ -337,7 +343,10 @@ class Ledger:
         return self._with_held(found, account, place, append_ns, time_ns) if self.reservations else found
 
     def _with_held(self, found: Standing, account: int, place: int, append_ns: int, time_ns: int) -> Standing:
-        """Add an account's reservations to its standing. A late event competes with them for amounts that have ended."""
+        """Add an account's reservations to its standing.
+
+        A late event competes with them for amounts that have ended.
+        """
         held = reserved = self.reservations.total(account, place, append_ns)
         if not reserved:
             return found

@@ -1,7 +1,9 @@
 """Decides what a call of `subscribe` does to the account's billing day (ADR 47). Pure.
 
-- The first subscription sets the billing day. If the billing can't begin as early as the subscription, the subscription gets an anchor.
-- A restart, or the first payment after the trial that set it, begins a new billing month, unless it has an anchor and the account has another product.
+- The first subscription sets the billing day. If the billing can't begin as early as the subscription, the
+  subscription gets an anchor.
+- A restart, or the first payment after the trial that set it, begins a new billing month, unless it has an
+  anchor and the account has another product.
 - An account whose months begin at 00:00 takes the time of day of an anchor on its billing day.
 
 The account's other subscriptions keep their months.
@@ -73,7 +75,8 @@ def subscribed(
         follows = has_changed
         if follows and isinstance(call.when, int) and start_ns > schedule.now_ns:
             raise InvalidRequestError(
-                "the account has no billing day, which a subscription in the future can't set: set the billing day first"
+                "the account has no billing day, which a subscription in the future can't set: set the "
+                "billing day first"
             )
     elif restarts:
         follows = not anchor_ns or (record.plan.kind == "base" and not schedule.has_other_product(group))
@@ -86,7 +89,8 @@ def subscribed(
         and (not billings or call.billing_day != billings[-1].day)
     ):
         raise InvalidRequestError(
-            "billing_day goes with an account's first subscription, or with a change that starts a new month: "
+            "billing_day goes with an account's first subscription, or with a change that starts a new "
+            "month: "
             "set the account's billing day instead"
         )
 

@@ -1,4 +1,7 @@
-"""Resolves a call about a subscription into facts, and derives what they change of its timeline (ADR 47). Pure."""
+"""Resolves a call about a subscription into facts, and derives what they change of its timeline (ADR 47).
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -166,7 +169,8 @@ class Schedule:
         is_same = current.plan == call.plan
         if is_same and not current.trial_ends_ns and not continues:
             raise InvalidRequestError(
-                f"the account is already on {call.plan!r}, and would lose it at the end of a trial: cancel it first"
+                f"the account is already on {call.plan!r}, and would lose it at the end of a trial: cancel "
+                "it first"
             )
         began_ns = started_ns(timeline, current) if is_same else start_ns
         ends_ns = (
@@ -231,7 +235,8 @@ class Schedule:
         groups = self._groups(call.plan, record, is_dated=isinstance(call.when, int))
         if not groups:
             raise InvalidRequestError(
-                f"the account has no subscription{f' to {call.plan!r}' if call.plan else ''}: subscribe it first"
+                f"the account has no subscription{f' to {call.plan!r}' if call.plan else ''}: subscribe it "
+                "first"
             )
         return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
 
@@ -292,7 +297,10 @@ class Schedule:
         return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
 
     def _groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
-        """Return the groups that a call concerns. A dated call may concern a subscription that has yet to arrive."""
+        """Return the groups that a call concerns.
+
+        A dated call may concern a subscription that has yet to arrive.
+        """
         if is_dated and self.has_terms and (record is not None or not plan):
             return list(
                 dict.fromkeys([*self._timelines, ALL_GROUPS]) if record is None else [group_of(record.plan)]
@@ -334,13 +342,17 @@ class Schedule:
         """Raise UnavailableError unless the log's rules know facts."""
         if not self.has_terms:
             raise UnavailableError(
-                "a store in the cluster doesn't support anchors, yearly terms and pauses yet: finish the upgrade"
+                "a store in the cluster doesn't support anchors, yearly terms and pauses yet: finish the "
+                "upgrade"
             )
 
     # ------------------------------------------------------------ from facts to changes
 
     def changes(self, new: NewFacts, months: AccountMonths | None = None) -> list[TimelineChange]:
-        """Return the changes for the facts of one call. `months` are the account's, if the call changes its billing day."""
+        """Return the changes for the facts of one call.
+
+        `months` are the account's, if the call changes its billing day.
+        """
         calendar = self.calendar if months is None else self.calendar._replace(months=months)
         found = self._changes(new, calendar, self._timelines, {})
         timelines = {
@@ -369,7 +381,10 @@ class Schedule:
     def _changes(
         self, new: NewFacts, calendar: Calendar, timelines: Timelines, derived_ns: Mapping[str, int]
     ) -> list[TimelineChange]:
-        """Return the changes of some groups. `derived_ns` has the instants from which some are derived again in any case."""
+        """Return the changes of some groups.
+
+        `derived_ns` has the instants from which some are derived again in any case.
+        """
         number, found = self._ledger.subscriptions.next_number(self._account), []
         for group, facts in new.items():
             others = [one for name, one in timelines.items() if name != group]
@@ -393,7 +408,8 @@ class Schedule:
         after = derivation.scheduled()
         if len(after) > max(len(before), limits.SUBSCRIPTION_SCHEDULED_MAX):
             raise InvalidRequestError(
-                f"a subscription has at most {limits.SUBSCRIPTION_SCHEDULED_MAX} scheduled changes: withdraw some"
+                f"a subscription has at most {limits.SUBSCRIPTION_SCHEDULED_MAX} scheduled changes: withdraw "
+                "some"
             )
         derivation.run_until(TIME_END_NS)
         timeline = derivation.phases if self.has_terms else as_earlier(derivation.phases, [*known, *new])
@@ -420,7 +436,10 @@ class Schedule:
         )
 
     def _facts(self, group: str) -> Sequence[Fact]:
-        """Return a group's facts. Its first ones come from a timeline of rules 12, or from earlier calls about all plans."""
+        """Return a group's facts.
+
+        Its first ones come from a timeline of rules 12, or from earlier calls about all plans.
+        """
         subscriptions = self._ledger.subscriptions
         if stored := subscriptions.facts_of(self._account, group):
             return stored

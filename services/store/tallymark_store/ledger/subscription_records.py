@@ -28,7 +28,8 @@ def take_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int,
     if record.plan is not None:
         ledger.subscriptions.add_plan(record.plan, offset)
     plans = ledger.subscriptions.plans
-    # By account and place, whether the record has changed a grant. A pause of several plans is one change for alerts.
+    # By account and place, whether the record has changed a grant. A pause of several plans is one change for
+    # alerts.
     reviewed: dict[tuple[int, int], bool] = {}
     for change in record.changes:
         named = [*(one for phase in change.phases for one in phase.subscriptions()), *change.facts]
@@ -82,7 +83,10 @@ def _follow_plans(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Change an account's plan grants of a feature. A recount is due unless only their terms change, from now on."""
+    """Change an account's plan grants of a feature.
+
+    A recount is due unless only their terms change, from now on.
+    """
     account, tables = change.account, ledger.tables
     PlanRows(tables, ledger.notes, account, place, offset).follow(
         old, new, change.from_ns, GrantWindows(ledger.features[place])

@@ -60,7 +60,8 @@ class Subscriptions:
         self._timelines: dict[int, bytes] = {}
         self._facts: dict[int, bytes] = {}
         self._decoded: dict[int, Timelines] = {}
-        # By account, since when it has no plan at all. Most accounts of an old store have left, and a closing skips them undecoded.
+        # By account, since when it has no plan at all. Most accounts of an old store have left, and a closing
+        # skips them undecoded.
         self._ended_ns: dict[int, int] = {}
         # By uncommitted records: offset, account, former timelines, former facts.
         self._replaced: list[tuple[int, int, bytes | None, bytes | None]] = []

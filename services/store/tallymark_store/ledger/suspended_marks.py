@@ -1,6 +1,7 @@
 """Carries an account's alert marks over a pause or a trial, so that no mark fires twice in one window of a paid allowance.
 
-The account's book serves whatever is in force meanwhile. A `Suspended` note keeps the book for the grant that resumes the window.
+The account's book serves whatever is in force meanwhile. A `Suspended` note keeps the book for the grant that
+resumes the window.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ def suspend_marks(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Keep the marks if a record suspends a grant in force, or replaces its row. The last review was by the old grants."""
+    """Keep the marks if a record suspends a grant in force, or replaces its row.
+
+    The last review was by the old grants.
+    """
     if append_ns < ledger.terms_ns or not ledger.features[place].feature.has_marks:
         return
     in_force = {one.key: one for one in old if one.starts_ns <= append_ns < one.expires_ns}
@@ -59,8 +63,8 @@ def _note_book(ledger: Ledger, account: int, place: int, key: int, offset: int) 
 def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inherited:
     """Restore the book if a row is about to get its first window, and that window continues a suspended one.
 
-    Return what the suspended window has by its row, which stands until the recount. No note exists for a scheduled
-    suspension: the marks that this usage has reached then count as fired.
+    Return what the suspended window has by its row, which stands until the recount. No note exists for a
+    scheduled suspension: the marks that this usage has reached then count as fired.
     """
     tables = ledger.tables
     grant = tables.grants[row]

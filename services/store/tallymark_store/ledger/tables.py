@@ -1,7 +1,7 @@
 """The ledger rows that the core updates: grants, months, usage and postings.
 
-Before an uncommitted record changes a grant, month or usage row, the previous row is saved. A store that stops leading can then roll
-the change back, and checkpoints and digests can reflect the folded offset.
+Before an uncommitted record changes a grant, month or usage row, the previous row is saved. A store that
+stops leading can then roll the change back, and checkpoints and digests can reflect the folded offset.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ _ROWS_RESERVED: Final = 1 << 26
 _LISTED_RESERVED: Final = 1 << 20
 _LISTED_KEPT: Final = 1 << 16  # a list with more room gives its memory back once it is empty
 _FIRST_ROOM: Final = 1_024
-_SLACK: Final = 64  # rows for which `ready` has room in each list: more than one step of the core needs, but for long chains
+# rows for which `ready` has room in each list: more than one step of the core needs, but for long chains
+_SLACK: Final = 64
 
 
 def number_of(words: Any) -> int:
@@ -356,14 +357,20 @@ class Tables:
         self.counters[LedgerCounters.POSTINGS] += 1
 
     def drop(self, offset: int, *, months: Iterable[int], usages: Iterable[int]) -> None:
-        """Remove some months and usage rows. The last rows of the tables take their places, so the tables shrink."""
+        """Remove some months and usage rows.
+
+        The last rows of the tables take their places, so the tables shrink.
+        """
         for row in sorted(months, reverse=True):
             core.drop_month(self.ready(), offset, row)
         for row in sorted(usages, reverse=True):
             core.drop_usage(self.ready(), offset, row)
 
     def made_stale(self, offset: int) -> Rows:
-        """Return the first grants of the chains whose recounts the records from an offset on have made due. These records aren't committed."""
+        """Return the first grants of the chains whose recounts the records from an offset on have made due.
+
+        These records aren't committed.
+        """
         rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
         rows = rows[rows >= 0]
         found: Rows = self.grants[sorted_distinct(rows[self.annexes_of(rows)["is_stale"] != 0])]
@@ -391,7 +398,8 @@ class Tables:
     def drop_settled(self, counter: int, count: int) -> bool:
         """Drop the first entries of the list that a counter belongs to, or return False.
 
-        Entries of committed records do no harm, so they stay until they outnumber those that have to be moved.
+        Entries of committed records do no harm, so they stay until they outnumber those that have to be
+        moved.
         """
         rest = self._used(counter)[count:]
         if len(rest) > count:

@@ -1,7 +1,8 @@
 """Holds the tranches of plan grants for the core, which draws on them in the order of `rules.draw_order`.
 
-Tranches follow from a grant's row, its rollover and its subscription, so no checkpoint has them. The core asks for them when
-an event has several grants to choose from, and they hold until Python changes one of the account's grants.
+Tranches follow from a grant's row, its rollover and its subscription, so no checkpoint has them. The core
+asks for them when an event has several grants to choose from, and they hold until Python changes one of the
+account's grants.
 """
 
 from __future__ import annotations

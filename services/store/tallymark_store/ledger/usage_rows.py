@@ -73,7 +73,10 @@ def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
 
 
 def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int, append_ns: int) -> None:
-    """Put an account's recounted rows in place of the ledger's. Raises RemoteProtocolError where the account lacks a grant."""
+    """Put an account's recounted rows in place of the ledger's.
+
+    Raises RemoteProtocolError where the account lacks a grant.
+    """
     tables, account = ledger.tables, recount.account
     rows = {
         DEFAULT if tables.grants[row]["every"] == EVERY_DEFAULT else int(tables.grants[row]["offset"]): row
@@ -115,7 +118,10 @@ def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: in
 def _take_shedding(
     ledger: Ledger, first: int, recount: AccountRecount, shedding: Shedding, offset: int
 ) -> int:
-    """Move the starting point of the chain that a grant begins, and drop what lies before it. Return its time."""
+    """Move the starting point of the chain that a grant begins, and drop what lies before it.
+
+    Return its time.
+    """
     tables, account, place = ledger.tables, recount.account, ledger.tables.grants["feature"].item(first)
     try:
         summary = decode_summary(shedding.summary)
@@ -132,7 +138,8 @@ def _take_shedding(
     for note in shedding.notes:
         ledger.notes.add(msgspec.structs.replace(note, offset=offset))
     if any(load.spans not in ([], [0, TIME_END_NS]) for load in summary.loads):
-        # The core asks for an outline of a chain that has changed, and only the outline has the spans of shed loads.
+        # The core asks for an outline of a chain that has changed, and only the outline has the spans of shed
+        # loads.
         head = tables.keep_grant(offset, first)
         head["changed_ns"] = max(int(head["changed_ns"]), 1)
     return time_ns

@@ -1,8 +1,8 @@
 """The versions of a partition's features by event time: which rate and default allowance applied at an instant. Pure.
 
-A feature is **recounted** starting at the later of two records: the record that begins rules version 12, and the record that enables
-monthly usage and overage tracking for the feature. If the feature is older than that record, the ledger holds an opening balance for
-it (`openings`).
+A feature is **recounted** starting at the later of two records: the record that begins rules version 12, and
+the record that enables monthly usage and overage tracking for the feature. If the feature is older than that
+record, the ledger holds an opening balance for it (`openings`).
 """
 
 from __future__ import annotations

@@ -47,9 +47,10 @@ def take_voids(
     *,
     is_exact: bool,
 ) -> list[tuple[int, int, bytes]]:
-    """Give back what the events that a batch voids had used. `kept` gets, by event, what stays for an amended event.
+    """Give back what the events that a batch voids had used.
 
-    Return the amended events that caps count by the properties of a reservation, as `Caps.count` takes them.
+    `kept` gets, by event, what stays for an amended event. Return the amended events that caps count by the
+    properties of a reservation, as `Caps.count` takes them.
     """
     settled = []
     for voided in voided_events(data, columns, slots, verdicts, ledger.metrics.voids):
@@ -100,7 +101,10 @@ def take_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> 
 def _take_out_of_rows(
     ledger: Ledger, voided: Voided, schemas: SchemaTable, offset: int, append_ns: int
 ) -> bool:
-    """Take a voided event's cost out of the usage rows. Return False where the event has used a feature that isn't recounted."""
+    """Take a voided event's cost out of the usage rows.
+
+    Return False where the event has used a feature that isn't recounted.
+    """
     value = voided.value if aggregation(schemas, voided.slot).has_values else 1
     uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
     charge = ledger.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))

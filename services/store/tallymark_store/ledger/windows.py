@@ -1,7 +1,7 @@
 """Computes the windows of a grant at an instant: the current window and, if the feature tracks monthly usage, the previous window.
 
-Windows reset lazily: nothing runs when a window ends. The next event that needs the grant renews its row, and reads compute the same
-windows without changing the row.
+Windows reset lazily: nothing runs when a window ends. The next event that needs the grant renews its row, and
+reads compute the same windows without changing the row.
 """
 
 from __future__ import annotations
@@ -164,8 +164,8 @@ class GrantWindows:
     def plan_window(self, plan: PlanGrant, time_ns: int) -> Period:
         """Return a plan grant's window that has an instant. The first window may have begun before the grant.
 
-        Days are the account's, and so are months without an anchor. A year without an anchor, and the single window of a one-time
-        allowance, go on after a gap in the subscription.
+        Days are the account's, and so are months without an anchor. A year without an anchor, and the single
+        window of a one-time allowance, go on after a gap in the subscription.
         """
         if plan.has_own_windows:
             periods = self._periods_of(plan)
@@ -351,7 +351,10 @@ class GrantWindows:
         )
 
     def plan_state(self, plan: PlanGrant, carried: Carried, time_ns: int) -> PlanState:
-        """Return the state of a plan grant at an instant of its term. A change makes the core ask for an outline (`outlines`)."""
+        """Return the state of a plan grant at an instant of its term.
+
+        A change makes the core ask for an outline (`outlines`).
+        """
         start_ns, _, included = plan.step_at(time_ns)
         has_changed = start_ns > plan.starts_ns or not self._follows_calendar(plan)
         return PlanState(carried, included.overage_max, start_ns * has_changed, plan.turns_after(time_ns))

@@ -1,12 +1,14 @@
 """The account names that a partition has registered, and the records that change them.
 
-A partition owns all names whose account numbers fall in it (`tallymark_protocol.values.account_names`). Its leader registers a name
-with a NAMES record, so every replica has the same names at the same offset. A number is never reassigned: a forgotten name leaves a
-tombstone with its hash, so the name gets the same number if it returns, and no other name can get that number.
+A partition owns all names whose account numbers fall in it (`tallymark_protocol.values.account_names`). Its
+leader registers a name with a NAMES record, so every replica has the same names at the same offset. A number
+is never reassigned: a forgotten name leaves a tombstone with its hash, so the name gets the same number if it
+returns, and no other name can get that number.
 
-`AccountNames` has two parts. The **table** holds the names as of the folded offset: sorted arrays, which take about 12 bytes per
-name plus its text, and a dictionary of the newest names. The **changes ahead** come from records that are not folded yet. A store
-that stops leading discards them, because those records may never be committed.
+`AccountNames` has two parts. The **table** holds the names as of the folded offset: sorted arrays, which take
+about 12 bytes per name plus its text, and a dictionary of the newest names. The **changes ahead** come from
+records that are not folded yet. A store that stops leading discards them, because those records may never be
+committed.
 """
 
 from __future__ import annotations

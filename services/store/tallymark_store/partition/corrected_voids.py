@@ -1,7 +1,7 @@
 """Refuses a void of an event that a correction already removed, because the event would be subtracted twice.
 
-This happens when the caller looked the event up before the correction. The void is refused as if another call had voided the event,
-and the caller looks the event up again.
+This happens when the caller looked the event up before the correction. The void is refused as if another call
+had voided the event, and the caller looks the event up again.
 """
 
 from __future__ import annotations

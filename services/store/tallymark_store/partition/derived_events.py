@@ -1,10 +1,13 @@
-"""Adds the events of derived metrics. A metric's `source` may name another metric, whose events then count for both.
+"""Adds the events of derived metrics.
 
-After the leader judges a payload, it adds the accepted events of the source metric to the same record again, under the derived
-metric's code. Both metrics therefore count the same events atomically, on every replica. The added events have no ids, because their
-originals were already checked. They form a separate chunk, with a producer id that no client uses.
+A metric's `source` may name another metric, whose events then count for both. After the leader judges a
+payload, it adds the accepted events of the source metric to the same record again, under the derived metric's
+code. Both metrics therefore count the same events atomically, on every replica. The added events have no ids,
+because their originals were already checked. They form a separate chunk, with a producer id that no client
+uses.
 
-`metric_sources` in the gateway ensures that every event that the source metric accepts is valid for the derived metric.
+`metric_sources` in the gateway ensures that every event that the source metric accepts is valid for the
+derived metric.
 """
 
 from __future__ import annotations
@@ -64,7 +67,8 @@ def count_again(
         prepared: by the judge, with a record.
         payload: that was judged.
         columns: where the payload's columns lie.
-        second: each place in the payload's metric table whose events count again, with the second metric's code.
+        second: each place in the payload's metric table whose events count again, with the second metric's
+            code.
     """
     item = prepared.item
     assert item is not None, "a payload of repeats only makes no record"
@@ -168,8 +172,8 @@ def _column(payload: Bytes, columns: Ints, column: int) -> Bytes:
 def _texts(payload: Bytes, columns: Ints, rows: Ints) -> list[npt.NDArray[Any]]:
     """Return the text column with that of `rows` once more: ends, their ends, texts, their texts.
 
-    Only numbers of 2^63 or more are copied, which a COUNT_UNIQUE metric needs. A COUNT needs no texts, and no other second
-    metric gets any.
+    Only numbers of 2^63 or more are copied, which a COUNT_UNIQUE metric needs. A COUNT needs no texts, and no
+    other second metric gets any.
     """
     ends = payload[columns[C_TEXT_ENDS] : columns[C_TEXT_BYTES]].view("<u4").astype(np.int64)
     if len(ends) == 0:

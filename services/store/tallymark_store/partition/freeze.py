@@ -1,17 +1,18 @@
 """Pauses folding while a thread reads all of a partition's totals.
 
-A copy of the state, a digest or a ranking of all accounts must reflect one offset, and takes long enough to stall the event loop.
-Copying all totals first would stall it too. A thread therefore does the work while the partition's fold pauses. Appends, the log and
-the judge continue; reads wait.
+A copy of the state, a digest or a ranking of all accounts must reflect one offset, and takes long enough to
+stall the event loop. Copying all totals first would stall it too. A thread therefore does the work while the
+partition's fold pauses. Appends, the log and the judge continue; reads wait.
 
-Only one function at a time holds a partition's totals, and it first folds the committed records, so the fold makes progress however
-many functions run in a row. A read that waits for one function doesn't also wait for the next.
+Only one function at a time holds a partition's totals, and it first folds the committed records, so the fold
+makes progress however many functions run in a row. A read that waits for one function doesn't also wait for
+the next.
 
-The fold's own scan for an erasure is the exception. The function whose turn it is may be waiting for that record, so the scan
-takes no turn, and may run beside the function.
+The fold's own scan for an erasure is the exception. The function whose turn it is may be waiting for that
+record, so the scan takes no turn, and may run beside the function.
 
-The threads are dedicated to this work, and no more functions run than there are threads, so a function never holds totals while it
-waits for a thread.
+The threads are dedicated to this work, and no more functions run than there are threads, so a function never
+holds totals while it waits for a thread.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ class TotalsHold:
             yield
 
     async def run(self, running: Awaitable[T]) -> T:
-        """Hold the totals until `running` has ended, also where the caller is cancelled. All but the fold call it inside `taken`."""
+        """Hold the totals until `running` has ended, also where the caller is cancelled.
+
+        All but the fold call it inside `taken`.
+        """
         self._readers += 1
         self._partition.fold.state.held = True
         self._released.clear()

@@ -1,7 +1,8 @@
 """Recognises retries of chunks that a partition's predecessor stored before the cluster moved to more partitions.
 
-The producer windows record such a chunk with the events of all successors, while a retry contains only this partition's share. The
-checksum covers the client's whole chunk, so it distinguishes a retry from different content.
+The producer windows record such a chunk with the events of all successors, while a retry contains only this
+partition's share. The checksum covers the client's whole chunk, so it distinguishes a retry from different
+content.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def recognise(partition: Partition, chunks: Words, counts: Ints, judged: JudgedChunks) -> Ints:
-    """Give such repeats their verdict. Return for each chunk of a chunk table the number of events with which it was stored."""
+    """Give such repeats their verdict.
+
+    Return for each chunk of a chunk table the number of events with which it was stored.
+    """
     is_inherited = (judged.verdicts == REUSED) & (
         judged.record_offsets < partition.judged.rules.inherited_end
     )

@@ -1,16 +1,19 @@
 """The judge: decides the verdict of each event in a payload, once, at the leader, when the payload is appended.
 
-`prepare_fresh` handles the common case in one call to the core: small payloads whose events are all new. `prepare` handles all
-other payloads; read it from top to bottom. Chunks are checked first: a chunk that is already in the log gets its original response
-(`repeats`). Events of erased accounts are refused (`late_events`), and changes of amounts are moved out of sealed periods
-(`sealed_changes`). Each event of a new chunk is then checked against its own fields and its metric's schema, then by its event id,
-and last by whether its period is sealed or the store has no memory for it (`restrictions`). A resent event is therefore reported as a
-duplicate even if its period was sealed in the meantime. The order of the checks is part of the contract: a reason is reported only if all earlier checks passed.
+`prepare_fresh` handles the common case in one call to the core: small payloads whose events are all new.
+`prepare` handles all other payloads; read it from top to bottom. Chunks are checked first: a chunk that is
+already in the log gets its original response (`repeats`). Events of erased accounts are refused
+(`late_events`), and changes of amounts are moved out of sealed periods (`sealed_changes`). Each event of a
+new chunk is then checked against its own fields and its metric's schema, then by its event id, and last by
+whether its period is sealed or the store has no memory for it (`restrictions`). A resent event is therefore
+reported as a duplicate even if its period was sealed in the meantime. The order of the checks is part of the
+contract: a reason is reported only if all earlier checks passed.
 
-A response may depend on an earlier event (a retried chunk, a duplicate). It then names the offset below which everything must be
-committed before the response is sent.
+A response may depend on an earlier event (a retried chunk, a duplicate). It then names the offset below which
+everything must be committed before the response is sent.
 
-The judge has no state other than the partition's, and reads no clock: every time limit derives from the batch's append time.
+The judge has no state other than the partition's, and reads no clock: every time limit derives from the
+batch's append time.
 """
 
 from __future__ import annotations
@@ -81,15 +84,16 @@ _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
 _ACCOUNT_ERASED = int(Reason.ACCOUNT_ERASED)
 _MEMORY_FULL = int(Reason.MEMORY_FULL)
 
-# The words of a chunk table's entry that the producer windows judge by: producer, sequence, checksum | count << 32, and
-# when it was first sent. An entry is five words; the fifth has flags (see `layout`).
+# The words of a chunk table's entry that the producer windows judge by: producer, sequence, checksum | count
+# << 32, and when it was first sent. An entry is five words; the fifth has flags (see `layout`).
 _JUDGED_WORDS = np.array([0, 1, 3, 2])
 _ENTRY_WORDS = CHUNK_ENTRY_BYTES // 8
 _HIGH_WORD = np.uint64(32)  # by which the count in the fourth word is shifted
 
 # Log time may be ahead of the leader's clock by so much without making a difference.
 _AHEAD_NS = 1_000_000_000
-# So far ahead of that clock chunks may be dated, for the same reason as in `partition.judged.dedup.producer_windows`.
+# So far ahead of that clock chunks may be dated, for the same reason as in
+# `partition.judged.dedup.producer_windows`.
 _DATED_AHEAD_NS = limits.PRODUCER_RETENTION_NS - limits.CHUNK_RETRY_NS_MAX
 
 
@@ -106,7 +110,8 @@ def prepare_fresh(
 ) -> Prepared | None:
     """Judge a small payload whose chunks and events are all new, as most payloads are, by one call of the core.
 
-    Returns None, with nothing changed, for any other payload: `prepare` judges that. The chunks are remembered as well.
+    Returns None, with nothing changed, for any other payload: `prepare` judges that. The chunks are
+    remembered as well.
 
     Args:
         partition: led by this store, its state as of the log's end.
@@ -190,8 +195,8 @@ def prepare(
 ) -> Prepared:
     """Judge a validated payload, and make its record and its answer.
 
-    Only the dedup index remembers something already (`DedupIndex.judge` inserts as it looks up). Call `remember` once the
-    record is in the log; `back_out` where it is not, or where this raises.
+    Only the dedup index remembers something already (`DedupIndex.judge` inserts as it looks up). Call
+    `remember` once the record is in the log; `back_out` where it is not, or where this raises.
 
     Args:
         partition: led by this store, its state as of the log's end.
@@ -391,9 +396,10 @@ def judge_chunks(
     sent = chunks.take(_JUDGED_WORDS, axis=1)
     judged_ns = append_ns
     if append_ns - now_ns > _AHEAD_NS and partition.can_judge_by_clock(now_ns):
-        # A wrong clock has stamped the log ahead. By log time, every chunk that is sent now would seem too old to be told
-        # from a repeat. But the windows have each chunk that was stored in the last 20 minutes. So a chunk that they lack,
-        # and that was first sent less than 15 minutes ago by the clock, is not in the log.
+        # A wrong clock has stamped the log ahead. By log time, every chunk that is sent now would seem too
+        # old to be told from a repeat. But the windows have each chunk that was stored in the last 20
+        # minutes. So a chunk that they lack, and that was first sent less than 15 minutes ago by the clock,
+        # is not in the log.
         first_sent = sent[:, 3].view(np.int64)
         oldest_ns = now_ns - limits.CHUNK_RETRY_NS_MAX
         is_recent = (first_sent >= oldest_ns) & (first_sent <= now_ns + _DATED_AHEAD_NS)
@@ -490,8 +496,8 @@ def _judge_takes(
 ) -> tuple[Ints, int, list[Room]]:
     """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
 
-    A known id comes first: its event is stored, whatever is left now. Only then room is looked for, and only events that find
-    room have their ids remembered, so that a refused one can be sent again.
+    A known id comes first: its event is stored, whatever is left now. Only then room is looked for, and only
+    events that find room have their ids remembered, so that a refused one can be sent again.
     """
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
@@ -566,8 +572,9 @@ def _look_up(
 ) -> Ints:
     """Judge the ids of a batch that is to be appended at `base`, and remember them if it `stores` its events.
 
-    Writes `verdicts` of duplicates and conflicts. Returns for each event the offset of the stored one that it repeats, or -1.
-    From log rules version 2 on (`fold.rules`) a repeat has its id remembered for a whole window again.
+    Writes `verdicts` of duplicates and conflicts. Returns for each event the offset of the stored one that it
+    repeats, or -1. From log rules version 2 on (`fold.rules`) a repeat has its id remembered for a whole
+    window again.
     """
     if not stores:
         ids = ids._replace(wants=np.where(ids.wants != 0, LOOK_UP_ONLY, 0).astype(np.uint8))

@@ -1,8 +1,8 @@
 """The state that the judge derives from a partition's log. Pure.
 
-The state holds the event ids and chunks in the log (`dedup`), the outcomes of recent records, the metrics, the account names, the
-ledger (`ledger`) and the log's rules, all as of one offset. `judge.remember` and `take_control` apply the leader's own records.
-Other records are applied as they are read from the log.
+The state holds the event ids and chunks in the log (`dedup`), the outcomes of recent records, the metrics,
+the account names, the ledger (`ledger`) and the log's rules, all as of one offset. `judge.remember` and
+`take_control` apply the leader's own records. Other records are applied as they are read from the log.
 """
 
 from __future__ import annotations
@@ -63,9 +63,11 @@ class JudgedState:
         outcomes: of recent records.
         refusals: of takes and reservations.
         times: tells where the window of remembered event ids begins.
-        keeps_chunks: whether `windows` has every chunk that may still be retried, also after log time has run ahead.
+        keeps_chunks: whether `windows` has every chunk that may still be retried, also after log time has run
+            ahead.
         refunds: by the last step of a correction, which its leader writes into the next one.
-        taken_out: by each step of a correction that isn't folded yet, the ascending offsets of the events that it takes out.
+        taken_out: by each step of a correction that isn't folded yet, the ascending offsets of the events
+            that it takes out.
     """
 
     def __init__(self, *, dedup_window_ns: int, salt: int) -> None:
@@ -85,7 +87,8 @@ class JudgedState:
         self.refunds: Charges = []
         self.taken_out: dict[int, Ints] = {}
         self._elapsed = ElapsedTime()  # by the folded records
-        # For `judge.prepare_fresh`: the columns of the payload that was judged last, and its least and greatest event time.
+        # For `judge.prepare_fresh`: the columns of the payload that was judged last, and its least and
+        # greatest event time.
         self.found = Found(COLUMNS + 2)
         self.native = core.structures["judge"](
             chunks=self.windows.native,
@@ -209,7 +212,10 @@ class JudgedState:
     def take_usage(
         self, data: Bytes, columns: Ints, verdicts: Bytes | None, base_offset: int, append_ns: int
     ) -> None:
-        """Have a batch's accepted events make grants, use them up, or give back. Call it where there are features."""
+        """Have a batch's accepted events make grants, use them up, or give back.
+
+        Call it where there are features.
+        """
         version = self.rules.version
         self.ledger.take(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
 

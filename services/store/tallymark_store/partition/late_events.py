@@ -1,10 +1,10 @@
 """Refuses events that arrive for an account after its erasure, and keeps their content out of the log.
 
-The log stores refused events like any others. The judge therefore works on a payload in which these events have no id, properties or
-text. The chunk table is unchanged, and a retried chunk gets its original response.
+The log stores refused events like any others. The judge therefore works on a payload in which these events
+have no id, properties or text. The chunk table is unchanged, and a retried chunk gets its original response.
 
-A sender's report log still accepts events that name no customer, because the sender must record what it reports of the account's
-totals.
+A sender's report log still accepts events that name no customer, because the sender must record what it
+reports of the account's totals.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
 """Keeps the verdicts of recent records in which some events were not stored, in order to respond to retried chunks.
 
-A retried chunk gets the same response as its first attempt. The verdicts are in the chunk's record, but the log may have dropped that
-record, or never contained it if the replica started from a snapshot. `Outcomes` therefore keeps verdicts for as long as the producer
-windows remember chunks. That takes little memory, because nearly all events are stored, and it is limited: beyond `BYTES_MAX` the
-oldest verdicts are dropped. A retry that needs them gets `outcome unknown`, unless the record is still in the log.
+A retried chunk gets the same response as its first attempt. The verdicts are in the chunk's record, but the
+log may have dropped that record, or never contained it if the replica started from a snapshot. `Outcomes`
+therefore keeps verdicts for as long as the producer windows remember chunks. That takes little memory,
+because nearly all events are stored, and it is limited: beyond `BYTES_MAX` the oldest verdicts are dropped. A
+retry that needs them gets `outcome unknown`, unless the record is still in the log.
 
-Old verdicts are dropped when records are folded, never because of a record that may still be truncated. The retained verdicts are
-therefore a function of the log below the folded offset, identical on every replica, and part of the digest. A leader drops verdicts
-earlier only if records waiting to be folded hold as many bytes again.
+Old verdicts are dropped when records are folded, never because of a record that may still be truncated. The
+retained verdicts are therefore a function of the log below the folded offset, identical on every replica, and
+part of the digest. A leader drops verdicts earlier only if records waiting to be folded hold as many bytes
+again.
 """
 
 from __future__ import annotations

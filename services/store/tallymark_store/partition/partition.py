@@ -1,11 +1,12 @@
 """The state of one replica of a partition, derived from its log.
 
-Pure: records, times and positions are passed in. The state has two parts: the **fold** holds the totals as of `applied`, and
-**judged** holds what the judge needs to know about the log (`judged_state`).
+Pure: records, times and positions are passed in. The state has two parts: the **fold** holds the totals as of
+`applied`, and **judged** holds what the judge needs to know about the log (`judged_state`).
 
-Usually both parts are at the same offset and apply committed records from the log together (`apply_logged`), so uncommitted records
-leave no trace. When a store becomes leader, it first advances the judge's state to the end of the log (`judge_logged`), and then
-judges each payload there. When it stops leading, it rolls that state back (`demote`).
+Usually both parts are at the same offset and apply committed records from the log together (`apply_logged`),
+so uncommitted records leave no trace. When a store becomes leader, it first advances the judge's state to the
+end of the log (`judge_logged`), and then judges each payload there. When it stops leading, it rolls that
+state back (`demote`).
 
     applied <= judged.end <= log end        at a leader: judged.end == log end; else: judged.end == applied
 """
@@ -75,7 +76,8 @@ class Partition:
         self.epoch_due = False  # there was no room for the epoch's first record; due before the next append
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
-        # Whether a thread reads cells for the next records: those that come back from files, or all for an erasure.
+        # Whether a thread reads cells for the next records: those that come back from files, or all for an
+        # erasure.
         self.is_loading = False
         self.loaded_end = 0  # the cells of the next run were loaded, as far as its records end here
         self.restrictions: Restrictions | None = None  # while the store's memory is nearly full
@@ -129,8 +131,8 @@ class Partition:
     def committed_floor(self) -> int:
         """Return the first offset whose event ids are remembered at the append time of the last folded record.
 
-        The dedup index may forget ids below it: this copy judges no record again that could repeat them, neither from the
-        log nor behind its next checkpoint.
+        The dedup index may forget ids below it: this copy judges no record again that could repeat them,
+        neither from the log nor behind its next checkpoint.
         """
         index = self.index
         if self.applied < index.log_start:
@@ -156,7 +158,8 @@ class Partition:
     def demote(self) -> None:
         """Lead no longer, and take the judge's state back to where the fold is.
 
-        Committed records are judged again as they are folded; the others are the next leader's to keep or to discard.
+        Committed records are judged again as they are folded; the others are the next leader's to keep or to
+        discard.
         """
         self.judged.take_back(self.fold, self.index)
         self.restrictions = None
@@ -227,7 +230,8 @@ class Partition:
 
         Raises:
             RemoteProtocolError: the record makes no sense to this version.
-            WouldWaitError: with `check`, as in `fold_items`. The judge's state has the record, and the fold doesn't.
+            WouldWaitError: with `check`, as in `fold_items`. The judge's state has the record, and the fold
+                doesn't.
         """
         assert meta.base_offset == self.applied, "records are folded in order"
         view = self._placed(meta, body, columns)
@@ -293,8 +297,8 @@ class Partition:
     def digest(self) -> str:
         """Return a digest of all replicated state at the applied offset, whatever the layout of tables.
 
-        Equal on replicas at the same applied offset, and after a recount of the log. Call it with the fold at the
-        high watermark.
+        Equal on replicas at the same applied offset, and after a recount of the log. Call it with the fold at
+        the high watermark.
         """
         return joined_digest(digest_of(self.fold), self.judged.digests(self.fold, self.index))
 

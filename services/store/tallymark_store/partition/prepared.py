@@ -50,7 +50,10 @@ class FoldItem(msgspec.Struct, frozen=True):
 
 
 class Prepared(msgspec.Struct, frozen=True):
-    """What the judge made of a payload. Where `item` is None, nothing is to be appended, and the fields behind it say nothing."""
+    """What the judge made of a payload.
+
+    Where `item` is None, nothing is to be appended, and the fields behind it say nothing.
+    """
 
     answer: Appended
     commit_offset: int  # the answer may go out once everything below is committed
@@ -70,8 +73,8 @@ class JudgedChunks(NamedTuple):
     """The producer windows' verdicts about a payload's chunks."""
 
     verdicts: Bytes  # NEW, REPEAT, REUSED, UNKNOWN
-    # Of a chunk's first event. REPEAT: of the remembered chunk. NEW, and repeats of new chunks: counted as if only the new
-    # chunks were in the record; but repeats are in it, too (see `repeats`).
+    # Of a chunk's first event. REPEAT: of the remembered chunk. NEW, and repeats of new chunks: counted as if
+    # only the new chunks were in the record; but repeats are in it, too (see `repeats`).
     first_offsets: Ints
     record_offsets: Ints  # base offsets of the records that hold the chunks
 

@@ -1,7 +1,7 @@
 """Runs of records: small event batches of one partition that are folded together.
 
-The records' bytes are contiguous in one buffer, and each step of the judge and the fold processes all of them in one call.
-The result is the same as processing them one at a time.
+The records' bytes are contiguous in one buffer, and each step of the judge and the fold processes all of them
+in one call. The result is the same as processing them one at a time.
 """
 
 from __future__ import annotations
@@ -115,7 +115,8 @@ def _place(data: bytes, places: list[tuple[int, ...]], counts: list[int]) -> Run
         raise explain(status, "logged payload")
     if columns[:, C_EVENTS].tolist() != counts:
         raise RemoteProtocolError(
-            f"the batches from offset {places[0][Batch.BASE_OFFSET]} on do not hold the events that their records say"
+            f"the batches from offset {places[0][Batch.BASE_OFFSET]} on do not hold the events that their "
+            "records say"
         )
     return Run(
         buffer,

@@ -1,11 +1,11 @@
 """Tracks which callers of an event were given a refusal, to tell whether any caller was told that the event is stored.
 
-Several calls may use the same event id, for example when another process reruns a job. The event counts as long as one of these calls
-was told that it is stored. Calls that got no response are withdrawn individually, each by its own client, so the last withdrawal
-voids the event.
+Several calls may use the same event id, for example when another process reruns a job. The event counts as
+long as one of these calls was told that it is stored. Calls that got no response are withdrawn individually,
+each by its own client, so the last withdrawal voids the event.
 
-Refused callers are kept only in this leader's memory. Their clients retry until the event is voided or can't be voided any more,
-which is how a new leader learns of them.
+Refused callers are kept only in this leader's memory. Their clients retry until the event is voided or can't
+be voided any more, which is how a new leader learns of them.
 """
 
 from __future__ import annotations

@@ -59,8 +59,8 @@ def answer(
 ) -> tuple[list[ChunkOutcome], int]:
     """Return the outcome of each chunk, and the offset below which the repeats among them have to be committed.
 
-    `firsts` are the offsets that the payload's chunks get if it is appended, and `own` its verdicts. `stored_counts` differ from
-    `counts` for chunks that other partitions share (`inherited_chunks`).
+    `firsts` are the offsets that the payload's chunks get if it is appended, and `own` its verdicts.
+    `stored_counts` differ from `counts` for chunks that other partitions share (`inherited_chunks`).
     """
     base = own.base_offset
     # A new chunk's own offset differs from the windows' count, which leaves out events that are not new.

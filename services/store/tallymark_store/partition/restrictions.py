@@ -1,7 +1,8 @@
 """Finds the events that a leader refuses while its store's memory is nearly full: those of new accounts, and with new values.
 
-The store decides when a partition is restricted (`capacity.rules`). The verdicts are in the log like all others, so the replicas
-agree whatever their own memory is. Where the leader can't tell yet whether something is new, it accepts the event.
+The store decides when a partition is restricted (`capacity.rules`). The verdicts are in the log like all
+others, so the replicas agree whatever their own memory is. Where the leader can't tell yet whether something
+is new, it accepts the event.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ class Restrictions:
         self._accounts: Accounts | None = None  # ascending; None until they are found
         self._admitted: list[Accounts] = []  # while the accounts are looked for
         self._changes = -1  # of the schemas from which the next fields are derived
-        # By slot, with a last entry for unknown metrics: whether the events may bring new accounts; the slot itself if they
-        # may bring new values, and the slot of a load's metric; else -1.
+        # By slot, with a last entry for unknown metrics: whether the events may bring new accounts; the slot
+        # itself if they may bring new values, and the slot of a load's metric; else -1.
         self._has_accounts: Mask = np.zeros(1, np.bool_)
         self._own: Ints = np.full(1, -1)
         self._wholes: Ints = np.full(1, -1)

@@ -1,16 +1,18 @@
 """Handles new usage that reuses the id of a voided event.
 
-An event id identifies one event. Once that event is voided, the id is free, and the next event with that id is new usage. The leader
-stores the new event under an id that names the voided event's place, or the place of the original if the voided event was an
-amendment. A duplicate of the new event is therefore recognised, and the new event can itself be voided.
+An event id identifies one event. Once that event is voided, the id is free, and the next event with that id
+is new usage. The leader stores the new event under an id that names the voided event's place, or the place of
+the original if the voided event was an amendment. A duplicate of the new event is therefore recognised, and
+the new event can itself be voided.
 
-Each duplicate extends the time for which the first event's id is remembered, but not the time for the void. The new event's id
-therefore also records that the first event was voided. That id is remembered equally long, because duplicates of the new event take
-the same path.
+Each duplicate extends the time for which the first event's id is remembered, but not the time for the void.
+The new event's id therefore also records that the first event was voided. That id is remembered equally long,
+because duplicates of the new event take the same path.
 
-An identical event with an explicit time is a late duplicate of the voided event, not new usage. An identical event without a time
-could be either, and counts as new usage. A retried chunk never counts again. Nor does an id that a client has made for one take:
-its second event is that take again, from the client's queue or from a slow request.
+An identical event with an explicit time is a late duplicate of the voided event, not new usage. An identical
+event without a time could be either, and counts as new usage. A retried chunk never counts again. Nor does an
+id that a client has made for one take: its second event is that take again, from the client's queue or from a
+slow request.
 """
 
 from __future__ import annotations
@@ -203,7 +205,8 @@ class _Voided:
             uid: of their metric.
             voids_uid: of the metric's voided events.
             offset: of the voided event.
-            end: the offset of the event that came with the id. What was voided later changes nothing for a repeated chunk.
+            end: the offset of the event that came with the id. What was voided later changes nothing for a
+                repeated chunk.
         """
         while True:
             event_id = id_of_amended(self._rules.origin(self._number, offset), offset)
@@ -227,15 +230,16 @@ def _usage_of(
 ) -> list[NewUsage]:
     """Return payloads with events of a chunk.
 
-    Their identity follows from that of the chunk in which the events came, so a repeated chunk makes the same payloads again.
+    Their identity follows from that of the chunk in which the events came, so a repeated chunk makes the same
+    payloads again.
 
     Args:
         chunk: its entry in the chunk table.
         number: of the chunk.
         events: to store.
         kept: by event, its place in the chunk and its row in the payload.
-        is_shared: whether the chunk's first payloads had events of other partitions, too. Then the identity is another one, and
-            the events' ids keep them from counting twice.
+        is_shared: whether the chunk's first payloads had events of other partitions, too. Then the identity
+            is another one, and the events' ids keep them from counting twice.
     """
     key = np.empty(2, np.uint64)
     producer, sequence, first_sent_ns = int(chunk[0]), int(chunk[1]), int(chunk.view(np.int64)[2])

@@ -1,11 +1,11 @@
 """Moves changes of an amount that are timed in a sealed period to the first instant that is still open.
 
-Refusing a "seat removed" event would leave the seat on every later invoice. If amounts carry over, the judge therefore works on a
-payload in which such changes have the new time. The log, the archive and every scan then see an ordinary event. The chunk table is
-unchanged.
+Refusing a "seat removed" event would leave the seat on every later invoice. If amounts carry over, the judge
+therefore works on a payload in which such changes have the new time. The log, the archive and every scan then
+see an ordinary event. The chunk table is unchanged.
 
-A duplicate has to equal the stored event, whose time is either its original time or the first instant that was open when it arrived.
-A resent event gets whichever time makes it a duplicate.
+A duplicate has to equal the stored event, whose time is either its original time or the first instant that
+was open when it arrived. A resent event gets whichever time makes it a duplicate.
 """
 
 from __future__ import annotations

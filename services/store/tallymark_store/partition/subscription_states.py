@@ -20,7 +20,10 @@ from tallymark_store.partition.partition import Partition
 
 
 def subscriptions_of(partition: Partition, account: int, now_ns: int) -> list[SubscriptionInfo]:
-    """Return an account's current, scheduled and paused subscriptions, without the default plan. Base plans come first."""
+    """Return an account's current, scheduled and paused subscriptions, without the default plan.
+
+    Base plans come first.
+    """
     found = [
         subscription_in(partition, account, one, now_ns)
         for one in partition.judged.ledger.subscriptions.of(account).values()

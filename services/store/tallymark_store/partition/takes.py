@@ -1,8 +1,9 @@
 """Judges the events that depend on the ledger: grants, and takes, which are stored only if the account has enough left.
 
-Takes are judged sequentially, each seeing the effect of earlier takes, so that no two takes spend the same balance. An event either
-takes its cost from a feature or reserves an amount of the feature. Under a soft limit, the available amount extends beyond the
-grants, as overage. A take also needs room in each of its account's caps.
+Takes are judged sequentially, each seeing the effect of earlier takes, so that no two takes spend the same
+balance. An event either takes its cost from a feature or reserves an amount of the feature. Under a soft
+limit, the available amount extends beyond the grants, as overage. A take also needs room in each of its
+account's caps.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ _RIVALS: Final = {
 }
 
 
-# An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, the overage, and a cap that refuses.
+# An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, the
+# overage, and a cap that refuses.
 Room = tuple[int, int, int, CapRefusal | None]
 _NO_ROOM: Final = (0, TIME_END_NS, 0, None)
 _REPEAT: Final = int(Reason.REPEAT)
@@ -189,7 +191,10 @@ def lone_room(
 
 
 class _CapJudge:
-    """Judges the events of one payload by their caps. Accepted events and reservations count until `Caps.end_judging`."""
+    """Judges the events of one payload by their caps.
+
+    Accepted events and reservations count until `Caps.end_judging`.
+    """
 
     def __init__(self, ledger: Ledger, caps: Caps, data: Bytes, columns: Ints, append_ns: int) -> None:
         self._ledger, self._caps, self._data, self._columns, self._append_ns = (
@@ -255,7 +260,8 @@ def judge_takes(
         slots: of the payload's metrics.
         append_ns: of its record.
         verdicts: of its events.
-        keys: of the events' ids; (0, 0) for none. A repeat of an accepted one takes nothing: the judge finds it later.
+        keys: of the events' ids; (0, 0) for none. A repeat of an accepted one takes nothing: the judge finds
+            it later.
         refused: gets the events for which too little is left.
     """
     try:

@@ -1,7 +1,8 @@
 """Atomic chunks: if a chunk has `FLAG_TOGETHER`, either all of its events are stored or none is.
 
-One record can therefore hold both the usage of a settled reservation and the settlement, or both an amended event and the copy that
-voids the original. A duplicate of a stored event doesn't cause a refusal: the chunk's events may be resent, and are stored once.
+One record can therefore hold both the usage of a settled reservation and the settlement, or both an amended
+event and the copy that voids the original. A duplicate of a stored event doesn't cause a refusal: the chunk's
+events may be resent, and are stored once.
 """
 
 from __future__ import annotations
@@ -57,5 +58,6 @@ def refuse_incomplete(
                 break
         else:
             return
-        # A later event may have been taken for the repeat of an event that is refused here, so all are judged again.
+        # A later event may have been taken for the repeat of an event that is refused here, so all are judged
+        # again.
         verdicts[events][found[events] == _ACCEPTED] = _REFUSED

@@ -1,7 +1,7 @@
 """Builds the voids for withdrawn takes, whose callers were given a refusal before the response arrived.
 
-Each stored event gets the same copy that `void` would store, with the same id, so that an event is voided only once. If a derived
-metric also counts the event, the derived metric's event is voided with it.
+Each stored event gets the same copy that `void` would store, with the same id, so that an event is voided
+only once. If a derived metric also counts the event, the derived metric's event is voided with it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the results of all-accounts queries from rows that each hold one account's total for a bucket and group.
 
-The rows are scan rows (`layouts.ScanRow`). This module merges the rows of a metric's parts with those of the metric's own events,
-into one row per account.
+The rows are scan rows (`layouts.ScanRow`). This module merges the rows of a metric's parts with those of the
+metric's own events, into one row per account.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]
     return [row for _, row in in_order(found)]
 
 
-# --- parts ---------------------------------------------------------------------------------------------------
+# --- parts
+# ---------------------------------------------------------------------------------------------------
 
 
 def subtracted(rows: IntArray) -> IntArray:

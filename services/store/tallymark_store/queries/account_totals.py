@@ -52,7 +52,10 @@ class AccountTotals:
         self._uniques_max = uniques_max
 
     def plan(self, request: StoreTotals, account: int) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scans for the rest. Raises as `Reads.plan_totals`."""
+        """Take from cells what they have of the answer, and prepare the scans for the rest.
+
+        Raises as `Reads.plan_totals`.
+        """
         fold, questions = self._fold, self._questions
         slot = questions.slot(request.metric_code)
         own = self.plan_slot(questions.make(request, slot), account)
@@ -224,7 +227,8 @@ class AccountTotals:
     def _moved_flags(self, account: int, slot: int, starts: IntArray, ends: IntArray) -> dict[int, int]:
         """Return, by bucket, the thresholds that have fired in billing periods whose cells have other bounds.
 
-        Thresholds are checked within the bounds of cells. A billing period gets those of the cell that has most of it.
+        Thresholds are checked within the bounds of cells. A billing period gets those of the cell that has
+        most of it.
         """
         flags = {}
         for bucket in self._fold.schemas.moved_periods(slot, starts, ends).tolist():
@@ -247,7 +251,8 @@ class AccountTotals:
         if stats is None or not stats.count:
             return
         if tuple(exact) != (start, end):
-            # The cell has the bucket's events only because the period has no others; its flags are the whole period's.
+            # The cell has the bucket's events only because the period has no others; its flags are the whole
+            # period's.
             stats = msgspec.structs.replace(stats, alert_flags=0)
         cells.add(bucket, (), stats)
 

@@ -1,8 +1,8 @@
 """Queries over all accounts: the accounts with the largest totals, the sum of all totals, and the list of individual totals.
 
-`AccountsRead` works like the reads in `stepped_reads`, but starts with `look`, which scans the cells of all accounts. That scan runs
-in a thread while folding is paused. `look` reports days whose cells are incomplete, and the query then has to be planned again with
-raw events for those days.
+`AccountsRead` works like the reads in `stepped_reads`, but starts with `look`, which scans the cells of all
+accounts. That scan runs in a thread while folding is paused. `look` reports days whose cells are incomplete,
+and the query then has to be planned again with raw events for those days.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
 
     @abc.abstractmethod
     def look(self) -> IntArray:
-        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again."""
+        """Take from the cells what they have.
+
+        Return days whose cells are incomplete; then plan the question again.
+        """
 
 
 class AccountsRead(AllAccountsRead[TotalsResult]):
@@ -72,8 +75,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         question: what is asked.
         uniques_max: members of sets that a scan may hold.
         lacking: sorted starts of days that are counted from raw events, because their cells are incomplete.
-        joins: whether the rows are joined to those of other parts of the metric: then ask for `rows` in place of `result`.
-        beside: parts of the metric that count at all times. Only their cells are read, so no bucket may need raw events of theirs.
+        joins: whether the rows are joined to those of other parts of the metric: then ask for `rows` in place
+            of `result`.
+        beside: parts of the metric that count at all times. Only their cells are read, so no bucket may need
+            raw events of theirs.
     """
 
     def __init__(
@@ -151,7 +156,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
     # ------------------------------------------------------------ cells
 
     def look(self) -> IntArray:
-        """Take from the cells what they have. Return further days whose cells are incomplete; then plan the question again."""
+        """Take from the cells what they have.
+
+        Return further days whose cells are incomplete; then plan the question again.
+        """
         plan = self._question.plan
         periods = np.flatnonzero(plan[:, BucketPlan.IS_PERIOD])
         days = np.flatnonzero(plan[:, BucketPlan.DAYS_START] != plan[:, BucketPlan.DAYS_END])
@@ -176,12 +184,16 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         is_exact = tuple(request.buckets[0]) == self._fold.schemas.period_of(slot, max(start, 0))
         self._ranked = []
         for account, stats in top_period(self._fold, slot, start, request.top):
-            # The cell has the bucket's events only because the period has no others; its flags are the whole period's.
+            # The cell has the bucket's events only because the period has no others; its flags are the whole
+            # period's.
             shown = stats if is_exact else msgspec.structs.replace(stats, alert_flags=0)
             self._ranked.append(Row(shown, account_id=account))
 
     def _add_periods(self, buckets: IntArray, starts: IntArray) -> None:
-        """Add up the period cells. A bucket that has them has nothing else, and each account has one of them."""
+        """Add up the period cells.
+
+        A bucket that has them has nothing else, and each account has one of them.
+        """
         if not len(buckets):
             return
         for cells, found in period_cells(
@@ -351,6 +363,9 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
 
 
 def needs_accounts(request: StoreTotals, agg_type: AggType) -> bool:
-    """Say whether an answer needs a row for each account. Otherwise, counts and sums of all accounts add up in one row."""
+    """Say whether an answer needs a row for each account.
+
+    Otherwise, counts and sums of all accounts add up in one row.
+    """
     is_single = len(request.buckets) == 1 and not request.group_by
     return request.top > 0 or is_single or not aggregation_of(agg_type).adds_up

@@ -1,9 +1,10 @@
 """The entry point for queries at a store: exact results from cells where possible, and from raw events otherwise.
 
-`Reads` serves one partition, as of the fold's applied offset. It reads what the cells hold, and leaves the raw events to a stepped
-read (`stepped_reads`).
+`Reads` serves one partition, as of the fold's applied offset. It reads what the cells hold, and leaves the
+raw events to a stepped read (`stepped_reads`).
 
-A bucket `[start, end)` counts exactly the events whose time lies in it. The source depends on the range and the query:
+A bucket `[start, end)` counts exactly the events whose time lies in it. The source depends on the range and
+the query:
 
     a billing period, no filter, no group      the period cell
     whole days in the metric's time zone       day cells, merged
@@ -89,7 +90,10 @@ Answer = TypeVar("Answer")
 
 
 def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
-    """Begin a read of all accounts, and take from the cells what they have. `begin` gets the days whose cells are incomplete."""
+    """Begin a read of all accounts, and take from the cells what they have.
+
+    `begin` gets the days whose cells are incomplete.
+    """
     read, lacking = begin(NO_DAYS), NO_DAYS
     while len(more := read.look()):
         read = begin(lacking := sorted_distinct(lacking, more))
@@ -142,7 +146,9 @@ class Reads:
         return self.plan_totals(request, now_ns).run()
 
     def plan_totals(self, request: StoreTotals, now_ns: int = TIME_END_NS) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scan for the rest. Amounts count until `now_ns`.
+        """Take from cells what they have of the answer, and prepare the scan for the rest.
+
+        Amounts count until `now_ns`.
 
         Raises:
             NotFoundError: no metric has this code here (yet).
@@ -165,7 +171,10 @@ class Reads:
     def begin_all_accounts(
         self, request: StoreTotals, lacking: IntArray = NO_DAYS, now_ns: int = TIME_END_NS
     ) -> AllAccountsRead[TotalsResult]:
-        """Prepare the answer to a question about all accounts. See `AccountsRead`. Raises what `plan_totals` raises."""
+        """Prepare the answer to a question about all accounts.
+
+        See `AccountsRead`. Raises what `plan_totals` raises.
+        """
         slot = self._questions.slot(request.metric_code)
         counted = self._fold.schemas.parts_of(slot)
         if self._is_over_time(slot):
@@ -402,7 +411,10 @@ class Reads:
         return SteppedRead([scan], answer, lambda: len(scan.events))
 
     def plan_latest(self, request: StoreEvents) -> SteppedRead[EventsResult]:
-        """Prepare to list the newest events, without those that the engine writes for itself. Raises InvalidRequestError."""
+        """Prepare to list the newest events, without those that the engine writes for itself.
+
+        Raises InvalidRequestError.
+        """
         if not 1 <= request.limit <= limits.LATEST_EVENTS_MAX:
             raise InvalidRequestError(f"limit must be 1 to {limits.LATEST_EVENTS_MAX}, not {request.limit}")
         if request.account_id is not None:
@@ -519,7 +531,10 @@ class Reads:
 
 
 def _instant_of(request: StoreRealtime, now_ns: int) -> int:
-    """Return the instant whose billing period is asked for. Raises InvalidRequestError where there is no such instant."""
+    """Return the instant whose billing period is asked for.
+
+    Raises InvalidRequestError where there is no such instant.
+    """
     at_ns = now_ns if request.at_ns is None else request.at_ns
     if not 0 <= at_ns < TIME_END_NS:
         raise InvalidRequestError("at_ns is outside the supported time range")

@@ -1,4 +1,7 @@
-"""All-accounts queries for a metric with parts (see `counted_parts`). Works like `all_accounts.AccountsRead`."""
+"""All-accounts queries for a metric with parts (see `counted_parts`).
+
+Works like `all_accounts.AccountsRead`.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,10 @@ class CountedAccountsRead(AllAccountsRead[TotalsResult]):
         super().__init__(scans, self._join, lambda: sum(member.read.size for member in members))
 
     def look(self) -> IntArray:
-        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again."""
+        """Take from the cells what they have.
+
+        Return days whose cells are incomplete; then plan the question again.
+        """
         return sorted_distinct(*[member.read.look() for member in self._members])
 
     def _join(self) -> TotalsResult:

@@ -1,7 +1,8 @@
 """Computes the totals of a metric with parts: its own events, plus each part during the time in which the part counts.
 
-Every part is a metric itself, so it is read like any other metric, at the same offset. A voided event may have been the minimum,
-the maximum or the latest event, so a total from which events are subtracted reports none of these three.
+Every part is a metric itself, so it is read like any other metric, at the same offset. A voided event may
+have been the minimum, the maximum or the latest event, so a total from which events are subtracted reports
+none of these three.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Filters and orders the accounts of a feature, and keeps the first ones (ADR 57). It works on slices of `layouts.AccountRow`."""
+"""Filters and orders the accounts of a feature, and keeps the first ones (ADR 57).
+
+It works on slices of `layouts.AccountRow`.
+"""
 
 from __future__ import annotations
 
@@ -209,7 +212,10 @@ class CustomerSelection:
         return found
 
     def _keys(self, rows: Ints, now_ns: int) -> tuple[Keys, Keys]:
-        """Return both keys of the rows' positions. Accounts without a plan or a run-out date come last either way."""
+        """Return both keys of the rows' positions.
+
+        Accounts without a plan or a run-out date come last either way.
+        """
         keys: npt.NDArray[Any] = np.zeros(len(rows))
         seconds: Keys = np.zeros(len(rows))
         match self._order:
@@ -241,7 +247,10 @@ class CustomerSelection:
         return self._partition.judged.names.name_of(account) or str(account)
 
     def _plan_of(self, account: int, now_ns: int) -> str:
-        """Return an account's base plan, or else the default plan. Of several products, one with the feature comes first."""
+        """Return an account's base plan, or else the default plan.
+
+        Of several products, one with the feature comes first.
+        """
         ledger, found = self._partition.judged.ledger, []
         defaults, subscriptions = ledger.versions.default_plans, ledger.subscriptions
         record, default = ledger.features[self._place], defaults[-1][1] if defaults else None

@@ -1,7 +1,7 @@
 """Reads what an account's events have cost of a feature on each day, from day cells and the feature's rates.
 
-The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells can't always tell the cost: a result
-says whether it is exact.
+The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells can't always tell
+the cost: a result says whether it is exact.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ class Costs(NamedTuple):
 
     # By the value of the property that was asked for; "" has the events without it, or all events.
     by_value: dict[str, Days]
-    # False after a negative value, a change of a rate within a day, a day with too many combinations, or a deletion of days.
+    # False after a negative value, a change of a rate within a day, a day with too many combinations, or a
+    # deletion of days.
     is_exact: bool
 
     @property
@@ -52,7 +53,9 @@ class _Slot(NamedTuple):
 
 
 class DailyCosts:
-    """Reads the daily costs of one feature. An object serves until the partition's metrics or features change.
+    """Reads the daily costs of one feature.
+
+    An object serves until the partition's metrics or features change.
 
     Attributes:
         zones: the time zones of the feature's metrics.

@@ -1,7 +1,7 @@
 """Refuses reads that need cells or raw events which retention has deleted (ADR 52).
 
-A read is judged by its plan, not by its range: a period that ends after the horizon is answered, wherever it begins. So is a
-range from before the partition's first event, because its plan is empty.
+A read is judged by its plan, not by its range: a period that ends after the horizon is answered, wherever it
+begins. So is a range from before the partition's first event, because its plan is empty.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Determines which totals of a metric over time have reached a threshold, and when the next total will. Pure."""
+"""Determines which totals of a metric over time have reached a threshold, and when the next total will.
+
+Pure.
+"""
 
 from __future__ import annotations
 

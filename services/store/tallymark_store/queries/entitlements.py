@@ -15,7 +15,10 @@ from tallymark_store.queries.estimates import Estimator
 def entitlement_result(
     partition: Partition, account: int, place: int, now_ns: int, estimator: Estimator | None
 ) -> EntitlementResult:
-    """Return an account's entitlement to a feature; with the feature's estimator, also the estimate. Raises DamagedError."""
+    """Return an account's entitlement to a feature; with the feature's estimator, also the estimate.
+
+    Raises DamagedError.
+    """
     ledger = partition.judged.ledger
     feature = ledger.features[place].feature
     reserved = ledger.reservations.total(account, place, now_ns)
@@ -54,7 +57,8 @@ def entitlement_result(
 def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
     """Return how often a grant resets, so that clients of every release add up what is in force.
 
-    They take a default allowance for replaced wherever there is a grant in force. So beside such grants it is sent as one of them.
+    They take a default allowance for replaced wherever there is a grant in force. So beside such grants it is
+    sent as one of them.
     """
     if balance.every == EVERY_ADDED:
         return 0

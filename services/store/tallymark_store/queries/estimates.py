@@ -1,7 +1,7 @@
 """Estimates an account's pace, when its grants run out, and where its month ends (ADR 57).
 
-The rule is the core's `tm_estimate`. This module gathers its arguments: the recent days' costs from the fold's day
-cells, and the balances from the ledger.
+The rule is the core's `tm_estimate`. This module gathers its arguments: the recent days' costs from the
+fold's day cells, and the balances from the ledger.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class Estimator:
 
     Attributes:
         place: of the feature.
-        sources: the rows of `layouts.CostSource`, one for each metric, load and set of voided events that counts.
+        sources: the rows of `layouts.CostSource`, one for each metric, load and set of voided events that
+            counts.
     """
 
     def __init__(self, partition: Partition, place: int) -> None:
@@ -111,7 +112,10 @@ class Estimator:
         return self._with_dates(rows[:count], now_ns)
 
     def _with_dates(self, rows: Ints, now_ns: int) -> Ints:
-        """Correct the run-out dates that rest on more than the ledger's rows. Return the rows that are done."""
+        """Correct the run-out dates that rest on more than the ledger's rows.
+
+        Return the rows that are done.
+        """
         ledger, bases, done = self._partition.judged.ledger, rows[:, layouts.AccountRow.DATE_BASIS], 0
         for at in np.flatnonzero(bases).tolist():
             account = int(rows[at, layouts.AccountRow.ACCOUNT]) & limits.ACCOUNT_ID_MAX
@@ -210,7 +214,10 @@ class Estimator:
 
 
 def _packed(balance: Balance, plan: PlanGrant | None, default_every: int) -> bytes:
-    """Return a balance as the core's `tm_balance`. Without `plan`, later windows have the running window's amount."""
+    """Return a balance as the core's `tm_balance`.
+
+    Without `plan`, later windows have the running window's amount.
+    """
     amount, window, past = balance.amount, balance.window, balance.past
     every = default_every if balance.every == EVERY_DEFAULT else balance.every % EVERY_PLAN
     next_amount, rollover_max = balance.granted, 0

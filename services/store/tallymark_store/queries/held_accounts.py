@@ -1,7 +1,7 @@
-"""Computes the totals of a metric over time for all accounts (see `held_amounts`). Works like `all_accounts.AccountsRead`.
+"""Computes the totals of a metric over time for all accounts (see `held_amounts`).
 
-The products overflow numpy's integer types. The arrays passed to a `Timeline` therefore hold Python integers, for a few thousand
-accounts at a time.
+Works like `all_accounts.AccountsRead`. The products overflow numpy's integer types. The arrays passed to a
+`Timeline` therefore hold Python integers, for a few thousand accounts at a time.
 """
 
 from __future__ import annotations
@@ -228,9 +228,10 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
         )
 
     def look(self) -> IntArray:
-        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again.
+        """Take from the cells what they have.
 
-        `LEVEL_START` among these days stands for level cells.
+        Return days whose cells are incomplete; then plan the question again. `LEVEL_START` among these days
+        stands for level cells.
         """
         for member in self._members:
             if member.is_backward:

@@ -1,11 +1,12 @@
 """Computes the totals of a metric over time for one account.
 
-The changes in each piece of a `Timeline` are read like the sums of any other buckets: from cells, and from raw events for partial
-days. The first piece, which has all earlier time, is not read: it is the level cell less the other pieces and all later time. Only
-without level cells is earlier time added up.
+The changes in each piece of a `Timeline` are read like the sums of any other buckets: from cells, and from
+raw events for partial days. The first piece, which has all earlier time, is not read: it is the level cell
+less the other pieces and all later time. Only without level cells is earlier time added up.
 
 A part's amounts count only within the part's spans,
-regardless of when their changes are timed. A reverted load therefore leaves no amount behind in a later period.
+regardless of when their changes are timed. A reverted load therefore leaves no amount behind in a later
+period.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class _IncompleteLevelsError(Exception):
 class Member(NamedTuple):
     """The metric's own changes, or those of a part."""
 
-    # For the pieces of the timeline. With `is_backward`, the first one is empty, and the time after the last one follows.
+    # For the pieces of the timeline. With `is_backward`, the first one is empty, and the time after the last
+    # one follows.
     question: Question
     spans: Sequence[int]  # in which the amounts count
     part: Part | None
@@ -172,7 +174,10 @@ class GroupTotals(dict[tuple[int, GroupKey], Total]):
         ends_ns: int,
         sign: int,
     ) -> None:
-        """Add what the changes of some groups come to. Raises InvalidRequestError where there are too many rows."""
+        """Add what the changes of some groups come to.
+
+        Raises InvalidRequestError where there are too many rows.
+        """
         if len(changes) * len(timeline.pieces) > _STEPS_MAX:
             raise too_many_rows(limits.QUERY_ROWS_MAX)
         for group, by_piece in changes.items():
@@ -213,7 +218,10 @@ class HeldAmounts:
         )
 
     def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scans for the rest. Raises as `Reads.plan_totals`."""
+        """Take from cells what they have of the answer, and prepare the scans for the rest.
+
+        Raises as `Reads.plan_totals`.
+        """
         try:
             return self._plan(request, account, now_ns, uses_levels=True)
         except DamagedError:
@@ -299,10 +307,10 @@ class HeldAmounts:
         return flags
 
     def running(self, account: int, slot: int, now_ns: int) -> tuple[Stats, int, int, list[str]] | None:
-        """Return the total of the running billing period, its bounds and its loads, from period cells alone. Raises DamagedError.
+        """Return the total of the running billing period, its bounds and its loads, from period cells alone.
 
-        Returns None where the period has several pieces: a change is timed ahead, a part counts for some of the period, the amounts have
-        ended, or the unit of time has changed its length.
+        Raises DamagedError. Returns None where the period has several pieces: a change is timed ahead, a part
+        counts for some of the period, the amounts have ended, or the unit of time has changed its length.
         """
         fold, schemas = self._fold, self._fold.schemas
         carries_over, parts = not schemas.record(slot).schema.ends_with_period, schemas.parts_of(slot)

@@ -119,7 +119,8 @@ class Questions:
             raise InvalidRequestError("group_by names a dimension twice")
         filters = [(metric.dimension(item.key), frozenset(item.values)) for item in request.filters]
 
-        # All in one turn of the loop, with one view of the archive: so each event is in the archive or in the log.
+        # All in one turn of the loop, with one view of the archive: so each event is in the archive or in the
+        # log.
         archived = usable(self._archive(), self._source.log_start)
         rows = rows_between(self._source, *offsets_in_log(metric, archived, self._fold.applied))
         low, high = self._time_bounds(metric, rows, archived)
@@ -166,7 +167,8 @@ class Questions:
     def are_in_cells(self, request: StoreTotals, slot: int, parts: tuple[SlotPart, ...]) -> bool:
         """Return whether cells answer a question for a metric and its parts.
 
-        The parts count at all times then, their cells have the days and periods of the metric, and no raw event is needed.
+        The parts count at all times then, their cells have the days and periods of the metric, and no raw
+        event is needed.
         """
         if any(part.spans != _ALWAYS for _, part in parts) or not self._fold.schemas.has_cells_of_parts(slot):
             return False

@@ -49,7 +49,10 @@ class RawReads:
         return bool(((rows.max_time_ns >= start_ns) & (rows.min_time_ns < end_ns)).any())
 
     def events(self, slot: int, window: Window, *, is_in_log: bool = False) -> SteppedRead[EventsScan]:
-        """Prepare the first page of a window's events. `is_in_log`: the log has them, and the archive isn't read."""
+        """Prepare the first page of a window's events.
+
+        `is_in_log`: the log has them, and the archive isn't read.
+        """
         scan = EventsScan(
             self._source,
             account=window.account,
@@ -94,7 +97,8 @@ class RawReads:
             buckets: sorted and disjoint ranges of time.
             skipped: ascending offsets of events that don't count.
             end_offset: exclusive.
-            groups: of all the metric's dimensions, or nothing. The scan's first groups are these, in this order.
+            groups: of all the metric's dimensions, or nothing. The scan's first groups are these, in this
+                order.
         """
         metric = self._questions.metric(slot)
         scan = TotalsScan(

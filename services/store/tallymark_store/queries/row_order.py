@@ -1,7 +1,7 @@
 """Sorts result rows: by bucket, then by dimension values.
 
-Dimensions are compared in the order in which the query names them. Within a dimension, its values come first, sorted by text, then
-events that lack the dimension, then events with an undeclared value.
+Dimensions are compared in the order in which the query names them. Within a dimension, its values come first,
+sorted by text, then events that lack the dimension, then events with an undeclared value.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Queries that run in bounded steps.
 
-`answers.Reads` creates them, and immediately reads what the cells hold. The steps then read raw events below the same offset, so
-both parts reflect one state. The steps touch neither the fold nor the log's index, so they can run on the event loop, interleaved
-with other work, or in a thread.
+`answers.Reads` creates them, and immediately reads what the cells hold. The steps then read raw events below
+the same offset, so both parts reflect one state. The steps touch neither the fold nor the log's index, so
+they can run on the event loop, interleaved with other work, or in a thread.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ class GrowingTotals(msgspec.Struct):
     moment: int | None = None  # of changes of an amount
 
     def add(self, other: Stats) -> None:
-        """Add the statistics of further events. Sets can't be merged: only one part of the data may give one."""
+        """Add the statistics of further events.
+
+        Sets can't be merged: only one part of the data may give one.
+        """
         if not other.count:
             return
         self.alert_flags |= other.alert_flags
@@ -180,7 +183,10 @@ class SteppedRead(Generic[Answer_co]):
         return next((scan.reads_files for scan in self.scans if not scan.done), False)
 
     def step(self, events_max: int = STEP_EVENTS) -> bool:
-        """Do a piece of the work, and return whether all of it is done. Raises what the `step` of its scans raises."""
+        """Do a piece of the work, and return whether all of it is done.
+
+        Raises what the `step` of its scans raises.
+        """
         for scan in self.scans:
             if not scan.done:
                 scan.step(events_max)
@@ -240,7 +246,10 @@ class AccountSums:
         return len(self._cells) + (0 if self.scan is None else len(self.scan.rows))
 
     def rows(self) -> list[Row]:
-        """Return the totals by bucket and group. Call this once, when the scan is done. Raises InvalidRequestError."""
+        """Return the totals by bucket and group.
+
+        Call this once, when the scan is done. Raises InvalidRequestError.
+        """
         merged = self._cells
         if self.scan is not None:
             if len(self.scan.rows) > limits.QUERY_ROWS_MAX:

@@ -1,12 +1,12 @@
 """The store's side of `tallymark cluster backup`: pins a partition as of one moment, and serves it in pieces.
 
-A partition's backup consists of its newest checkpoint, its archive files, and its log from the first remaining record to the
-last record written at that moment, once that record is committed. It therefore contains every event that an earlier receipt
-acknowledged. The backup is consistent whatever happens meanwhile: committed records never change, and a `loans.Loan` pins the
-files and the log.
+A partition's backup consists of its newest checkpoint, its archive files, and its log from the first
+remaining record to the last record written at that moment, once that record is committed. It therefore
+contains every event that an earlier receipt acknowledged. The backup is consistent whatever happens
+meanwhile: committed records never change, and a `loans.Loan` pins the files and the log.
 
-A backup pins all partitions at the same moment and then reads them one by one, which may take hours. Pinning therefore doesn't
-read the checkpoint, and the calls arrive in this order::
+A backup pins all partitions at the same moment and then reads them one by one, which may take hours. Pinning
+therefore doesn't read the checkpoint, and the calls arrive in this order::
 
     StoreBackup(token)        pins the partition, and lists the archive files
     StoreBackupRead           reads the log; the last call unpins it
@@ -41,7 +41,8 @@ from tallymark_store.wal import DamagedError
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TOKEN_CHARACTERS_MAX: Final = 64
-# A store may lead all partitions, and each backup borrows all of them at a time. Four backups may run, or have just been killed.
+# A store may lead all partitions, and each backup borrows all of them at a time. Four backups may run, or
+# have just been killed.
 TERMS: Final = Terms(count_max=4 * limits.PARTITIONS_MAX, idle_ns=120_000_000_000)
 
 
@@ -79,8 +80,8 @@ class Backups:
 
         Raises:
             InvalidRequestError: no new loan can have that name.
-            UnavailableError: this store doesn't lead the partition, lends too much already, or has yet to publish the
-                snapshot that the log begins with.
+            UnavailableError: this store doesn't lead the partition, lends too much already, or has yet to
+                publish the snapshot that the log begins with.
             DamagedError: a file of the checkpoint is damaged.
             DiskError: a file can't be read.
         """
@@ -99,7 +100,8 @@ class Backups:
         try:
             if start > (0 if manifest is None else manifest.offset):
                 raise UnavailableError(
-                    f"partition {number}: its log begins at offset {start}, which no checkpoint reaches yet; try again later"
+                    f"partition {number}: its log begins at offset {start}, which no checkpoint reaches yet; "
+                    "try again later"
                 )
             # The archive comes first: it must not reach beyond the log's end.
             archive = (
@@ -227,7 +229,8 @@ class Backups:
             archive = (
                 None if self._archiving.archiver is None else self._archiving.archiver.archives.get(number)
             )
-            # While the archive's manifest isn't certain, the disk may have another one, which lists a merged file instead.
+            # While the archive's manifest isn't certain, the disk may have another one, which lists a merged
+            # file instead.
             is_listed = (
                 archive is not None
                 and archive.is_certain

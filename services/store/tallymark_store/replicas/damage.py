@@ -1,4 +1,7 @@
-"""Refuses a replica in which a read has found damage. The other replicas bring it back, or it is mended from its log."""
+"""Refuses a replica in which a read has found damage.
+
+The other replicas bring it back, or it is mended from its log.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ from tallymark_store.wal import DamagedError
 
 
 def are_raw_events_lost(store: Store, error: DamagedError) -> bool:
-    """Return whether damage is in the archive of an only replica. Its totals are right, so it keeps serving."""
+    """Return whether damage is in the archive of an only replica.
+
+    Its totals are right, so it keeps serving.
+    """
     replica = store.replicas.get(error.partition)
     return isinstance(error, ArchiveDamagedError) and (
         replica is None or len(replica.membership.members) == 1
@@ -24,7 +30,8 @@ def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> N
     """Refuse a damaged replica.
 
     Raises:
-        UnavailableError: the replica is being mended, or another replica takes over; the caller may ask again.
+        UnavailableError: the replica is being mended, or another replica takes over; the caller may ask
+            again.
     """
     if are_raw_events_lost(store, error):
         return
@@ -36,7 +43,10 @@ def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> N
 
 @contextlib.contextmanager
 def refusing_damage(store: Store) -> Iterator[None]:
-    """Do `refuse_damaged` for the damage that a block finds. Raises as that function, or else the block's error."""
+    """Do `refuse_damaged` for the damage that a block finds.
+
+    Raises as that function, or else the block's error.
+    """
     try:
         yield
     except DamagedError as error:

@@ -1,7 +1,7 @@
 """Creates, resets and removes the replicas that a store hosts.
 
-A replica's id, log, checkpoint and in-memory state belong together: if one is lost, the others are discarded. The replication
-state machines decide what happens to a replica, and this module carries it out.
+A replica's id, log, checkpoint and in-memory state belong together: if one is lost, the others are discarded.
+The replication state machines decide what happens to a replica, and this module carries it out.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class HostedReplicas:
                     store.wal.reset(number, 0, epoch=0, append_ns=0)
                     store.forget(number)
         for number, state in sorted(file.states.items()):
-            # A copy that was begun after the log was lost is as good as any: its records lie in the present log.
+            # A copy that was begun after the log was lost is as good as any: its records lie in the present
+            # log.
             damage = ""
             if file.is_lost(number):
                 damage = "its log is gone: a new log replaced it"
@@ -147,8 +148,8 @@ class HostedReplicas:
         if begun is not None and begun.copy_id == registered:
             state = begun
         elif registered and founding is not None:
-            # The copy that was kept under this id is gone. It isn't replaced before a majority of other copies is there:
-            # perhaps somebody only forgot to mount its disk.
+            # The copy that was kept under this id is gone. It isn't replaced before a majority of other
+            # copies is there: perhaps somebody only forgot to mount its disk.
             state = DurableState(registered, is_damaged=True)
             store.replicating.persist(number, state)  # the next start knows of the damage from the beginning
             damage = "its files are gone, though the replica is registered"
@@ -211,10 +212,11 @@ class HostedReplicas:
     async def _settle_removal(self, number: int) -> bool:
         """Discard a copy that a leader has removed, or take the leader's mark back; return False to be called again.
 
-        The mark says that the copy was no member, by the log of the leader of that epoch, and that nobody wished it here. The
-        mark may be old when it is read: the copy may have become a member again, and its acknowledgements may count. That takes
-        a later wish, or a later leader, whose epoch the copy has promised before it counted. With neither of them nobody counts
-        on the copy, and from that check on it sends nothing more under this id until it is gone.
+        The mark says that the copy was no member, by the log of the leader of that epoch, and that nobody
+        wished it here. The mark may be old when it is read: the copy may have become a member again, and its
+        acknowledgements may count. That takes a later wish, or a later leader, whose epoch the copy has
+        promised before it counted. With neither of them nobody counts on the copy, and from that check on it
+        sends nothing more under this id until it is gone.
         """
         store, coordination = self._store, self._coordination
         removal = await coordination.removal(number)
@@ -248,9 +250,9 @@ class HostedReplicas:
     async def save_watermarks(self) -> bool:
         """Record the high watermarks, if they have risen: a log that ends below its recorded one has lost records.
 
-        The number of this life is raised with them, and the coordinator is told. So a disk that is put back from an image is
-        recognised, also if the image was taken after the last start. The file also keeps earlier releases from a log that
-        follows newer rules (`replication.promises`).
+        The number of this life is raised with them, and the coordinator is told. So a disk that is put back
+        from an image is recognised, also if the image was taken after the last start. The file also keeps
+        earlier releases from a log that follows newer rules (`replication.promises`).
 
         Returns False if the disk has failed, and the process ends.
         """

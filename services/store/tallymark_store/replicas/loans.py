@@ -1,9 +1,11 @@
-"""Pins a partition's files while another store or a backup reads them in pieces. One reader's pinned files are a `Loan`.
+"""Pins a partition's files while another store or a backup reads them in pieces.
 
-Snapshots (`snapshot_sender`) and backups (`backups`) use separate messages, but both pin files here. A loan covers the files of
-the newest checkpoint, the log from a given offset, and optionally archive files. The files are verified before they are read.
-A backup skips the files that its target has, so a file of ended time that this process has verified before is verified again
-only if the backup reads it. A loan ends when its reader releases it, when the reader has been idle for a while, or when the replica is discarded.
+One reader's pinned files are a `Loan`. Snapshots (`snapshot_sender`) and backups (`backups`) use separate
+messages, but both pin files here. A loan covers the files of the newest checkpoint, the log from a given
+offset, and optionally archive files. The files are verified before they are read. A backup skips the files
+that its target has, so a file of ended time that this process has verified before is verified again only if
+the backup reads it. A loan ends when its reader releases it, when the reader has been idle for a while, or
+when the replica is discarded.
 """
 
 from __future__ import annotations
@@ -123,7 +125,8 @@ class Loans:
         self._archiving = archiving
         self._offload = offload
         self._loans: dict[str, Loan] = {}  # by name
-        # By name, the files of cells, alerts and month records that the last check found sound. They never change.
+        # By name, the files of cells, alerts and month records that the last check found sound. They never
+        # change.
         self._sound: weakref.WeakKeyDictionary[Fold, dict[str, LentFile]] = weakref.WeakKeyDictionary()
 
     # ------------------------------------------------------------ beginning
@@ -154,8 +157,8 @@ class Loans:
         With `is_incremental`, files that an earlier loan has checked are checked only when they are read.
 
         Raises:
-            DamagedError: a file is damaged. Where the copy itself reads from that file, it is refused from now on; else the
-                next checkpoint has new files.
+            DamagedError: a file is damaged. Where the copy itself reads from that file, it is refused from
+                now on; else the next checkpoint has new files.
             UnavailableError: the checkpoint isn't the newest any more; begin again.
             DiskError: a file can't be read.
         """
@@ -237,7 +240,8 @@ class Loans:
         """Return a piece of a file, wherever that is by now; it is shorter where the file ends.
 
         Raises:
-            FileMissingError: the file is gone. That happens to an archive that is damaged, and made anew from the log.
+            FileMissingError: the file is gone. That happens to an archive that is damaged, and made anew from
+                the log.
             DiskError: it can't be read.
             DamagedError: as in `check`.
             UnavailableError: it is at the archive's home, which doesn't answer.

@@ -1,7 +1,8 @@
 """Makes this store host the partitions that are assigned to it.
 
-A new cluster has no assignments, and its partitions have no founding members. Every store writes both as soon as enough stores
-and replicas are registered, so any store can complete what another store started (`tallymark_runtime.cluster.placement`).
+A new cluster has no assignments, and its partitions have no founding members. Every store writes both as soon
+as enough stores and replicas are registered, so any store can complete what another store started
+(`tallymark_runtime.cluster.placement`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Fetches the files of a snapshot from the store that offered it.
 
-Like all messages between stores, these are one-way: the fetcher requests pieces, writes them as they arrive, and requests
-missing pieces again (`transfers`). If both stores have an archive, it also fetches the archive files below the snapshot's
-offset that this store doesn't already have.
+Like all messages between stores, these are one-way: the fetcher requests pieces, writes them as they arrive,
+and requests missing pieces again (`transfers`). If both stores have an archive, it also fetches the archive
+files below the snapshot's offset that this store doesn't already have.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class Fetcher:
         self._clock = clock
         self._config = config
         self._offload = offload
-        # Snapshots whose files have room on the disk, and what tells that a piece has come, or that they were dropped.
+        # Snapshots whose files have room on the disk, and what tells that a piece has come, or that they were
+        # dropped.
         self._running: dict[Transfer, asyncio.Event] = {}
 
     def wake(self, transfer: Transfer) -> None:
@@ -108,7 +109,8 @@ class Fetcher:
             wanted: by place in the offer, a file's name here, and its size.
 
         Raises:
-            DiskFullError: there is no room for the files beside the log and other snapshots that are coming in.
+            DiskFullError: there is no room for the files beside the log and other snapshots that are coming
+                in.
             DiskError: the disk refuses.
             GivenUpError: the snapshot isn't wanted any more, or nothing has come for long.
         """

@@ -1,12 +1,14 @@
 """Installs a fetched snapshot in place of a replica's log and state.
 
-1. The files' checksums are compared with those in the offer, and the new state is loaded alongside the current state. The files
-   are durably marked complete (`checkpoints.incoming_checkpoint` and `archive.incoming_archive` show the files at each step).
-2. Atomically, between two messages, the log is reset to begin at the snapshot's offset, the loaded state replaces the current
-   state, and the replica is notified. From then on the replica follows, acknowledges and votes. As with any log, none of this
-   takes effect until the reset log is on disk.
-3. The archive is published, and then the checkpoint. A crash before that leaves a log that begins beyond every checkpoint, and
-   the next start publishes the snapshot. A crash before the reset log is on disk leaves the replica unchanged.
+1. The files' checksums are compared with those in the offer, and the new state is loaded alongside the
+   current state. The files are durably marked complete (`checkpoints.incoming_checkpoint` and
+   `archive.incoming_archive` show the files at each step).
+2. Atomically, between two messages, the log is reset to begin at the snapshot's offset, the loaded state
+   replaces the current state, and the replica is notified. From then on the replica follows, acknowledges and
+   votes. As with any log, none of this takes effect until the reset log is on disk.
+3. The archive is published, and then the checkpoint. A crash before that leaves a log that begins beyond
+   every checkpoint, and the next start publishes the snapshot. A crash before the reset log is on disk leaves
+   the replica unchanged.
 
 `Manifests.lock` is held for steps 2 and 3, so no checkpoint is taken, published or removed meanwhile.
 """
@@ -79,7 +81,10 @@ class Installer:
     # ------------------------------------------------------------ files
 
     async def clear(self, transfer: Transfer) -> None:
-        """Remove the files of an earlier incoming snapshot. A snapshot that the copy has begun with is published first."""
+        """Remove the files of an earlier incoming snapshot.
+
+        A snapshot that the copy has begun with is published first.
+        """
         number = transfer.number
         async with self._manifests.lock:
             transfer.check()
@@ -95,7 +100,9 @@ class Installer:
     # ------------------------------------------------------------ installing
 
     async def install(self, transfer: Transfer) -> None:
-        """Install a snapshot whose files are here. Where the log has no room for it, this is tried again for a while.
+        """Install a snapshot whose files are here.
+
+        Where the log has no room for it, this is tried again for a while.
 
         Raises:
             CheckpointError, RemoteProtocolError: the files are no checkpoint of this partition at the offset.
@@ -201,5 +208,6 @@ class Installer:
                 self._store, self._manifests, self._archiving, partition, transfer.manifest
             )
         except (DiskError, checkpoint.CheckpointError) as error:
-            # Whoever writes or removes checkpoint files next publishes first (`publish_late`), and so does a start.
+            # Whoever writes or removes checkpoint files next publishes first (`publish_late`), and so does a
+            # start.
             _log.warning("partition %d: the snapshot is installed, but was not published: %s", number, error)

@@ -1,7 +1,8 @@
 """Sends snapshots: a leader offers its newest checkpoint to a replica that is behind the start of the leader's log.
 
-The files stay pinned (`loans`) while the receiver requests them, and the receiver sets the pace. If there is an archive, its
-files below the checkpoint's offset are sent too, and events that the archive still lacks are archived first.
+The files stay pinned (`loans`) while the receiver requests them, and the receiver sets the pace. If there is
+an archive, its files below the checkpoint's offset are sent too, and events that the archive still lacks are
+archived first.
 """
 
 from __future__ import annotations

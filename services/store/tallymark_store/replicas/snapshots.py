@@ -1,8 +1,8 @@
 """Coordinates snapshots, which bring a leader's checkpoint to a replica that is behind the start of the leader's log.
 
-The replicas decide which node is offered a snapshot (`offer`) and which offer is useful (`install`). `snapshot_sender` is the
-leader's side; `snapshot_fetcher` and `snapshot_installer` are the receiver's side. This module decides which snapshot to accept,
-and when to try the next one after a failure.
+The replicas decide which node is offered a snapshot (`offer`) and which offer is useful (`install`).
+`snapshot_sender` is the leader's side; `snapshot_fetcher` and `snapshot_installer` are the receiver's side.
+This module decides which snapshot to accept, and when to try the next one after a failure.
 """
 
 from __future__ import annotations
@@ -123,7 +123,10 @@ class Snapshots:
     # ------------------------------------------------------------ what replicas and messages ask for
 
     def offer(self, number: int, to: str, epoch: int) -> None:
-        """Offer a node the newest checkpoint of a partition, or the snapshot that it is getting. Never waits."""
+        """Offer a node the newest checkpoint of a partition, or the snapshot that it is getting.
+
+        Never waits.
+        """
         if self._is_running:
             self.sending.offer(number, to, epoch)
 
@@ -150,8 +153,8 @@ class Snapshots:
         if not self._is_running or (number in self._failed and now_ns < self._failed[number][1]):
             return
         if offer.has_erasure and self._archiving.archiver is None:
-            # The coordinator's news of the erasure is late. Without an archive, this replica would lose the raw events
-            # below the snapshot. The offer is repeated.
+            # The coordinator's news of the erasure is late. Without an archive, this replica would lose the
+            # raw events below the snapshot. The offer is repeated.
             self._on_erasure()
             return
         before = self._transfers.get(number)
@@ -201,7 +204,8 @@ class Snapshots:
                 if isinstance(error, DiskFullError):
                     await self._give_room_back(transfer)
             except Exception:
-                # The files make no sense, or there is a defect: without a pause they would be fetched again and again.
+                # The files make no sense, or there is a defect: without a pause they would be fetched again
+                # and again.
                 _log.exception("partition %d: no snapshot was installed", number)
                 self._back_off(transfer)
             finally:
@@ -221,7 +225,10 @@ class Snapshots:
             await self.installer.install(transfer)
 
     async def _give_room_back(self, transfer: Transfer) -> None:
-        """Remove the files that have come in: the log needs the room. The next try removes what can't be removed now."""
+        """Remove the files that have come in: the log needs the room.
+
+        The next try removes what can't be removed now.
+        """
         with contextlib.suppress(GivenUpError, DiskError, TallymarkError):
             await self.installer.clear(transfer)
             await self.installer.clear_archive(transfer.number)

@@ -1,12 +1,13 @@
 """Watches the coordinator's partition records, and registers this store's replicas there.
 
-The coordinator may be unreachable at any time. The store watches the records, and learns of each change once the coordinator is
-back.
+The coordinator may be unreachable at any time. The store watches the records, and learns of each change once
+the coordinator is back.
 
     leaders/<partition>          the node that leads, or is about to; `Replica.key_changed`
     assignments/<partition>      the nodes that should host the partition; `Replica.set_wish`
     founding/<partition>         the first members; `Replica.set_founding`
-    copies/<partition>/<node>    replica ids, registered before the replicas participate; `Replica.set_registered`
+    copies/<partition>/<node>    replica ids, registered before the replicas participate;
+                                 `Replica.set_registered`
     epoch_base                   the number from which new epochs are counted
 """
 
@@ -152,7 +153,8 @@ class Coordination:
         news: hears of changes.
 
     Attributes:
-        changed: set when an assignment or a registration of a copy has changed; whoever waits for it clears it.
+        changed: set when an assignment or a registration of a copy has changed; whoever waits for it clears
+            it.
         removed: set when a leader has marked a copy of this node as removed; whoever waits for it clears it.
     """
 
@@ -295,8 +297,8 @@ class Coordination:
             partition: its number.
             copy_id: of the copy.
             before: the registration that it replaces.
-            is_founded: whether the caller has read the partition's founding. If not, the founding may come to name this
-                copy.
+            is_founded: whether the caller has read the partition's founding. If not, the founding may come to
+                name this copy.
 
         Raises:
             TallymarkError: the coordinator did not answer.
@@ -333,11 +335,12 @@ class Coordination:
     async def remove_copies(self, partition: int, *, epoch: int, members: Membership) -> None:
         """As leader, have nodes discard copies that are neither members nor assigned. Raises TallymarkError.
 
-        The leader marks the registration of such a copy, which names the copy. A registration that is gone says nothing:
-        the coordinator's state may be older than the copy.
+        The leader marks the registration of such a copy, which names the copy. A registration that is gone
+        says nothing: the coordinator's state may be older than the copy.
 
-        The marks are set only if the leader key still is that of this epoch, and the assignment still is the one that this
-        node's replica knows. So neither another leader nor this one can have made the copy a member since.
+        The marks are set only if the leader key still is that of this epoch, and the assignment still is the
+        one that this node's replica knows. So neither another leader nor this one can have made the copy a
+        member since.
         """
         staying = {member.node_id for member in members.members}
         if self.registered(partition) <= staying:
@@ -397,12 +400,18 @@ class Coordination:
         return (await self._coordinator.txn(compares, [Get(removal.item.key)])).succeeded
 
     async def take_back_removal(self, removal: Removal, copy_id: str) -> bool:
-        """Register this copy in place of a mark that does not stand; return whether that was done. Raises TallymarkError."""
+        """Register this copy in place of a mark that does not stand; return whether that was done.
+
+        Raises TallymarkError.
+        """
         put = Put(removal.item.key, msgspec.msgpack.encode(ReplicaRecord(copy_id)))
         return (await self._coordinator.txn([unchanged(removal.item)], [put])).succeeded
 
     async def unregister_copy(self, removal: Removal) -> bool:
-        """Delete the registration of a discarded copy; return whether that was done. Raises TallymarkError."""
+        """Delete the registration of a discarded copy; return whether that was done.
+
+        Raises TallymarkError.
+        """
         return (await self._coordinator.txn([unchanged(removal.item)], [Delete(removal.item.key)])).succeeded
 
 

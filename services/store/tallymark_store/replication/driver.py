@@ -1,7 +1,8 @@
 """Drives all replicas of a store: feeds them messages, time, syncs and key changes, and executes their effects.
 
-Calls into a replica go through `call`, one at a time: a call's effects are executed before the next call. The messages of one
-event loop iteration are grouped by peer and sent together at its end (`wire`). A single timer serves all replicas.
+Calls into a replica go through `call`, one at a time: a call's effects are executed before the next call. The
+messages of one event loop iteration are grouped by peer and sent together at its end (`wire`). A single timer
+serves all replicas.
 """
 
 from __future__ import annotations
@@ -378,8 +379,8 @@ class Replicating:
         replica = self.replicas[number]
         try:
             self._leadership.append_membership(self._partitions[number], replica.epoch, effect.membership)
-            # The membership is in force from its append. At the end of this turn another node may lead already, and this
-            # replica would not look for the record.
+            # The membership is in force from its append. At the end of this turn another node may lead
+            # already, and this replica would not look for the record.
             self._call(number, replica.appended, ())
         except (BackpressureError, UnavailableError) as error:
             # The replica finds no such record in the log, and asks again later.
@@ -388,7 +389,8 @@ class Replicating:
             self._commits.sync_soon()
 
     def _on_truncated(self, number: int, effect: Truncated) -> None:
-        # Only the log itself has records above the high watermark: neither the fold nor the judge's state does.
+        # Only the log itself has records above the high watermark: neither the fold nor the judge's state
+        # does.
         partition = self._partitions[number]
         assert effect.log_end >= partition.high_watermark, "committed records are never cut off"
         assert partition.judged.end <= effect.log_end, "only a leader's judge is ahead of the high watermark"
@@ -419,7 +421,10 @@ class Replicating:
 
     @property
     def discarded(self) -> Collection[int]:
-        """Partitions with a discarded copy whose log has no room for the record that empties it. Nobody needs that log."""
+        """Partitions with a discarded copy whose log has no room for the record that empties it.
+
+        Nobody needs that log.
+        """
         return self._reset_due.keys()
 
     def _on_discarded(self, number: int, effect: Discarded) -> None:
@@ -471,7 +476,8 @@ class Replicating:
             self.flush_outbox()
 
     def _synced(self, number: int, group: int, end: int, now_ns: int) -> None:
-        # The log's index is read only now: a discarded copy's log may have been emptied just before this call.
+        # The log's index is read only now: a discarded copy's log may have been emptied just before this
+        # call.
         replica = self.replicas.get(number)
         durable_end = self._wal.partitions[number].durable_end(group, end)
         if replica is None or durable_end is None:
@@ -556,7 +562,8 @@ class Replicating:
         self._timer = None
         self._timer_ns = 0  # nothing is armed while this goes on
         now_ns = self._clock.monotonic_ns()
-        # Replicas that are due soon tick along. So all replicas fall into step, and their heartbeats share bundles.
+        # Replicas that are due soon tick along. So all replicas fall into step, and their heartbeats share
+        # bundles.
         soon_ns = now_ns + self._config.heartbeat_ns // 4
         self.fitness.consider(now_ns)
         for number in sorted(self.replicas):
@@ -603,7 +610,8 @@ _HANDLERS: dict[type, Callable[[Replicating, int, Any], None]] = {
 }
 
 
-# Methods that take news of the coordinator. They don't touch the log, and are called only once with each piece of news.
+# Methods that take news of the coordinator. They don't touch the log, and are called only once with each
+# piece of news.
 _NEWS = (
     Replica.key_created,
     Replica.key_refused,

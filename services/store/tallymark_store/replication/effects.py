@@ -77,7 +77,10 @@ class Discarded(NamedTuple):
 
 
 class OfferSnapshot(NamedTuple):
-    """Offer a node the newest checkpoint. The replica asks again and again, until the node's log can take its records."""
+    """Offer a node the newest checkpoint.
+
+    The replica asks again and again, until the node's log can take its records.
+    """
 
     to: str
     epoch: int

@@ -1,7 +1,7 @@
 """Leader election: when a replica competes for the leader key, and how a candidate with a majority becomes the leader.
 
-The key determines the epoch, the promises fence off all lower epochs, and the most advanced log in a majority contains every
-committed record.
+The key determines the epoch, the promises fence off all lower epochs, and the most advanced log in a majority
+contains every committed record.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ def tick_candidacy(replica: ReplicaState, now_ns: int) -> None:
         and replica.key_holder == replica.node_id
         and not replica.creating_key
     ):
-        # The key is of an earlier life, or its deletion failed while the coordinator was away: nobody leads by it.
+        # The key is of an earlier life, or its deletion failed while the coordinator was away: nobody leads
+        # by it.
         if now_ns >= replica.resumed_key_ns:
             replica.resumed_key_ns = now_ns + replica.config.lease_ns // 2
             replica.effects.append(DeleteKey(replica.key_epoch))
@@ -182,7 +183,8 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
         )
         if point < promise.log_start:
             replica.step_down(
-                f"the records that this log lacks from {point} on were dropped from the log of {best}, which begins at "
+                f"the records that this log lacks from {point} on were dropped from the log of {best}, which "
+                "begins at "
                 f"{promise.log_start}: that node must lead",
                 now_ns,
                 backoff_ns=waiting_times.resigned_ns(replica.config),

@@ -1,7 +1,7 @@
 """Decides whether a store is fit to lead, based on its clock and on the free space in its log.
 
-`peer_states` defines the rules. `Fitness` applies them: it resigns leaderships that this node can't exercise, and tells leaders
-which other members are unfit.
+`peer_states` defines the rules. `Fitness` applies them: it resigns leaderships that this node can't exercise,
+and tells leaders which other members are unfit.
 """
 
 from __future__ import annotations
@@ -105,9 +105,9 @@ class Fitness:
     def may_begin(self, number: int, *, must_decide: bool) -> bool:
         """Return whether this node's clock may stamp the record that begins an epoch; False where that isn't known yet.
 
-        The rule is stricter than for a leader: nothing is stamped yet, and the clock of a node that has just started may be
-        wrong by any time. Where some members' clocks differ and others weren't heard of, the node waits for these, until it
-        `must_decide`. Where the clock must not stamp, the replica resigns.
+        The rule is stricter than for a leader: nothing is stamped yet, and the clock of a node that has just
+        started may be wrong by any time. Where some members' clocks differ and others weren't heard of, the
+        node waits for these, until it `must_decide`. Where the clock must not stamp, the replica resigns.
         """
         replica = self._replicas[number]
         members = len(replica.membership.members)
@@ -126,8 +126,8 @@ class Fitness:
     def rules_version(self, number: int, *, has_events: bool = True) -> int:
         """Return the newest log rules that every store with a copy of a partition knows; 0 where a store is silent.
 
-        A store that is about to get a copy counts as well: it will need the whole log. A log without events waits for no silent
-        store: its first events would follow rules by which they use up no feature.
+        A store that is about to get a copy counts as well: it will need the whole log. A log without events
+        waits for no silent store: its first events would follow rules by which they use up no feature.
         """
         replica, now_ns = self._replicas[number], self._clock.monotonic_ns()
         nodes = {member.node_id for member in replica.membership.members} | set(replica.followers)

@@ -172,8 +172,8 @@ def _refuse(replica: ReplicaState, sender: str, message: Append, *, is_obeyed: b
 def lacks(replica: ReplicaState, offset: int, epoch: int) -> bool:
     """Return whether this copy needs a checkpoint of the log below `offset`, where a record of `epoch` ends.
 
-    One leader wrote an epoch: a log with that record is the same up to there. In a log without it, all committed records
-    lie below `offset`, and later leaders have overwritten the records above.
+    One leader wrote an epoch: a log with that record is the same up to there. In a log without it, all
+    committed records lie below `offset`, and later leaders have overwritten the records above.
     """
     return (
         replica.role is Role.FOLLOWER

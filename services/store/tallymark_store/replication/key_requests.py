@@ -1,7 +1,7 @@
 """A queue for the replicas' requests to create and delete keys at the coordinator.
 
-Replicas request keys, and the coordinator's responses go back to replicas, so the store and `LeasedKeys` depend on each other.
-Both are given this queue: the store adds requests, and `LeasedKeys` consumes them.
+Replicas request keys, and the coordinator's responses go back to replicas, so the store and `LeasedKeys`
+depend on each other. Both are given this queue: the store adds requests, and `LeasedKeys` consumes them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ Request = CreateKey | DeleteKey | RegisterCopy
 
 
 class KeyRequests:
-    """A queue of requests. A replica waits for one key before it asks for the next one, which bounds the queue.
+    """A queue of requests.
+
+    A replica waits for one key before it asks for the next one, which bounds the queue.
 
     Attributes:
         epoch_base: new epochs are counted from this number, as far as this store knows.

@@ -105,8 +105,8 @@ def _replicate(replica: ReplicaState, progress: Progress, now_ns: int, read: _Re
 def _bring_in(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
     """Offer a snapshot to a follower whose next record is no longer in this log, again and again until it has one.
 
-    A follower that hasn't said that it is so far behind gets no offer, but is asked: it may have more records than it has
-    acknowledged.
+    A follower that hasn't said that it is so far behind gets no offer, but is asked: it may have more records
+    than it has acknowledged.
     """
     if not progress.is_behind:
         return
@@ -116,7 +116,10 @@ def _bring_in(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
 
 
 def _may_send(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
-    """Return whether a learner may be sent more now. It gets a bounded rate, in bursts of a quarter second."""
+    """Return whether a learner may be sent more now.
+
+    It gets a bounded rate, in bursts of a quarter second.
+    """
     rate = replica.config.catch_up_bytes_per_s
     elapsed_ns = min(now_ns - progress.allowance_ns, _BURST_NS)
     progress.allowance_ns = now_ns

@@ -1,9 +1,11 @@
 """Maintains this store's lease at the coordinator, and the keys attached to it.
 
     nodes/store/<node>     this store and its address
-    leaders/<partition>    the partitions that this store leads, or is about to lead; replicas request them (`KeyRequests`)
+    leaders/<partition>    the partitions that this store leads, or is about to lead; replicas request them
+                           (`KeyRequests`)
 
-The coordinator may be unreachable at any time. A failed call is retried for as long as its result is still needed.
+The coordinator may be unreachable at any time. A failed call is retried for as long as its result is still
+needed.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ _log = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.2  # between attempts
 CALL_S: Final = 5.0  # for one call
-# Leader keys that are being created at once. More calls would delay the news of other stores' keys, and replicas without that news ask again.
+# Leader keys that are being created at once. More calls would delay the news of other stores' keys, and
+# replicas without that news ask again.
 CREATING_MAX: Final = 16
 
 
@@ -192,8 +195,9 @@ class LeasedKeys:
                 async with asyncio.timeout(CALL_S):
                     created = await create_leader_key(self._coordinator, partition, leader, lease)
                     if created:
-                        # The leader before knew from some offset on which events count for a second metric. No event may count
-                        # for one metric only because a new leader has yet to hear of the second.
+                        # The leader before knew from some offset on which events count for a second metric.
+                        # No event may count for one metric only because a new leader has yet to hear of the
+                        # second.
                         await self._sources.renew()
                         # A move may have copied the last records of the previous leader.
                         await self._moving.renew()
@@ -201,7 +205,8 @@ class LeasedKeys:
                         await self._coordination.know_leaders()  # else the replica would ask again
                     epoch = created
             except (TallymarkError, TimeoutError) as error:
-                # The key may be there all the same. Then this store sees it and deletes it, or it ends with its lease.
+                # The key may be there all the same. Then this store sees it and deletes it, or it ends with
+                # its lease.
                 _log.warning("the leader key of partition %d could not be created: %s", partition, error)
             except Exception:
                 # A defect. The replica would wait for its answer for ever, and give no key up meanwhile.

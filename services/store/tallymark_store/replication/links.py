@@ -1,8 +1,8 @@
 """TCP links to other stores: one connection per peer, which carries bundles in one direction.
 
-This module owns the connections, and knows nothing about the bundles' contents. A link connects when there is something to send,
-and reconnects with a growing, jittered backoff. Nothing is queued for later: a bundle is dropped if the link is down or its
-buffer is too full, and the replicas' own timers resend what matters.
+This module owns the connections, and knows nothing about the bundles' contents. A link connects when there is
+something to send, and reconnects with a growing, jittered backoff. Nothing is queued for later: a bundle is
+dropped if the link is down or its buffer is too full, and the replicas' own timers resend what matters.
 """
 
 from __future__ import annotations

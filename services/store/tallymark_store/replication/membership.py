@@ -1,4 +1,7 @@
-"""A partition's membership: encodes and decodes membership records, and chooses the next change. Pure functions."""
+"""A partition's membership: encodes and decodes membership records, and chooses the next change.
+
+Pure functions.
+"""
 
 from __future__ import annotations
 
@@ -46,8 +49,8 @@ def next_membership(
 ) -> tuple[Member, ...] | None:
     """Return the members after the next change of one copy; None where no change is due, or safe now.
 
-    A change is proposed only if a majority of the members after it is alive and has caught up, so that the change
-    itself can be committed. The leader never removes itself: it hands the leadership over first.
+    A change is proposed only if a majority of the members after it is alive and has caught up, so that the
+    change itself can be committed. The leader never removes itself: it hands the leadership over first.
     """
     members = membership.members
     nodes = {member.node_id for member in members}

@@ -38,7 +38,10 @@ def is_alive(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
 
 
 def member_copies(replica: ReplicaState) -> list[Progress]:
-    """Return the other members' known copies. Another copy on a member's node is none of them: it commits nothing."""
+    """Return the other members' known copies.
+
+    Another copy on a member's node is none of them: it commits nothing.
+    """
     found = []
     for member in replica.membership.members:
         progress = replica.followers.get(member.node_id)
@@ -51,7 +54,10 @@ def member_copies(replica: ReplicaState) -> list[Progress]:
 
 
 def is_settled(replica: ReplicaState, progress: Progress) -> bool:
-    """Return whether this follower's copy needs no change of the members. `tick` finds other reasons for one."""
+    """Return whether this follower's copy needs no change of the members.
+
+    `tick` finds other reasons for one.
+    """
     membership, wish = replica.membership, replica.wish
     return (
         len(membership.members) == len(wish)
@@ -168,7 +174,8 @@ def consider_preference(replica: ReplicaState, now_ns: int) -> None:
         replica.preferred_since_ns = NEVER
         return
     replica.preferred_since_ns = min(replica.preferred_since_ns, now_ns)
-    # Partitions take turns: among many hand-overs at once, other members would get the keys before the preferred leader.
+    # Partitions take turns: among many hand-overs at once, other members would get the keys before the
+    # preferred leader.
     wait_ns = replica.config.preference_ns + replica.partition * _TURN_NS
     if now_ns - replica.preferred_since_ns >= wait_ns:
         hand_over(replica, preferred.node_id, now_ns)

@@ -1,7 +1,8 @@
-"""Messages between the replicas of a partition. Every message is one-way, and may be lost, duplicated or delayed.
+"""Messages between the replicas of a partition.
 
-An offset that is called an end is exclusive. A `tail` lists where a log's last epochs end, oldest first: two logs agree up to the
-lower of their ends for the highest epoch that both contain.
+Every message is one-way, and may be lost, duplicated or delayed. An offset that is called an end is
+exclusive. A `tail` lists where a log's last epochs end, oldest first: two logs agree up to the lower of their
+ends for the highest epoch that both contain.
 """
 
 from __future__ import annotations
@@ -126,7 +127,8 @@ class HandOver(Message, frozen=True, gc=False):
 class Offer(Message, frozen=True, gc=False):
     """The leader's log no longer reaches back to where the follower's ends: here is a checkpoint to begin from.
 
-    Its state is that of everything below `offset`, all of which is committed. Its files are asked for by `Ask`.
+    Its state is that of everything below `offset`, all of which is committed. Its files are asked for by
+    `Ask`.
     """
 
     epoch: int
@@ -138,8 +140,8 @@ class Offer(Message, frozen=True, gc=False):
     members: list[tuple[str, str]]  # in force at `offset`: node ids and copy ids
     members_offset: int  # of the record that says so; -1: the founding members
     files: list[tuple[str, int, int]]  # name, length in bytes, CRC-32C
-    # Length and CRC-32C of the manifest of an archive of what lies below `offset`; None: no archive comes along. Its
-    # place is the one behind `files`, those of the files that it lists follow.
+    # Length and CRC-32C of the manifest of an archive of what lies below `offset`; None: no archive comes
+    # along. Its place is the one behind `files`, those of the files that it lists follow.
     archive: tuple[int, int] | None = None
     has_erasure: bool = False  # an account of any partition was erased, so every store has to archive
 

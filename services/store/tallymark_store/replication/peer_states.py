@@ -1,12 +1,12 @@
 """Tracks the clocks and free log space of other stores, and defines which clocks may set log time.
 
-Appends are stamped with the leader's wall clock, and log time never moves backwards: it drives the windows of event ids and
-producers, and it seals periods. A leader whose clock differs from a majority's clocks by more than `CLOCK_DIFFERENCE_MAX_NS`
-therefore stamps nothing, and lets another member lead.
+Appends are stamped with the leader's wall clock, and log time never moves backwards: it drives the windows of
+event ids and producers, and it seals periods. A leader whose clock differs from a majority's clocks by more
+than `CLOCK_DIFFERENCE_MAX_NS` therefore stamps nothing, and lets another member lead.
 
-A peer's clock is stored as its offset from this node's monotonic time, so a step of the local wall clock is detected immediately.
-The timestamp in a bundle is stale by the bundle's transit time, so the largest offset within a second is used: its bundle was the
-fastest. Pure: time is an argument.
+A peer's clock is stored as its offset from this node's monotonic time, so a step of the local wall clock is
+detected immediately. The timestamp in a bundle is stale by the bundle's transit time, so the largest offset
+within a second is used: its bundle was the fastest. Pure: time is an argument.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class PeerStates:
     """The last messages of each peer about its clock and its free log space, by node id.
 
     Attributes:
-        low_ns, high_ns: while this node's wall time less its monotonic time lies between them, no clock that was ever heard
-            of is far from this node's: the usual case.
+        low_ns, high_ns: while this node's wall time less its monotonic time lies between them, no clock that
+            was ever heard of is far from this node's: the usual case.
     """
 
     def __init__(self) -> None:
@@ -152,8 +152,8 @@ def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
 def unfit_to_begin_by_ns(differences: Iterable[int]) -> int:
     """Do what `outvoted_by_ns` does for a leadership that is about to begin: the known members decide, however few.
 
-    Where two halves differ, the clocks that are behind count: log time that went too slowly catches up, log time that ran
-    ahead can't be taken back. So one of the members may always begin.
+    Where two halves differ, the clocks that are behind count: log time that went too slowly catches up, log
+    time that ran ahead can't be taken back. So one of the members may always begin.
     """
     known = list(differences)
     ahead, behind = _far(known)

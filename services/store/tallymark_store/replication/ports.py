@@ -28,7 +28,8 @@ class Log(Protocol):
     def tail(self, below: int, count: int) -> Tail:
         """Return where the last `count` epochs end, of the part of the log below offset `below`.
 
-        The first may be the epoch of the record before `log_start`: of dropped records only the last one's epoch is known.
+        The first may be the epoch of the record before `log_start`: of dropped records only the last one's
+        epoch is known.
         """
         ...
 
@@ -84,7 +85,10 @@ class Membership(msgspec.Struct, frozen=True):
 
 
 class DurableState(msgspec.Struct, frozen=True):
-    """The state that a replica must never forget. It is persisted before any message that depends on it is sent."""
+    """The state that a replica must never forget.
+
+    It is persisted before any message that depends on it is sent.
+    """
 
     copy_id: str
     promised: int = 0  # the highest epoch promised; no message of a lower one is obeyed

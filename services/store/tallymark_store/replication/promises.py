@@ -1,25 +1,26 @@
 """The REPLICAS file: the state of a store's replicas that must survive every crash, apart from their logs.
 
-For each local replica, the file holds the `DurableState` (replica id, highest promise, a known high watermark) and the id of the
-log that contains the replica's records. A log that was lost and recreated has a different id, which shows that the replicas of
-the lost log are gone. `save` returns once the state is durable, and is called before sending any message that relies on it. The
-file also counts the store's starts: a disk that was restored from a backup has a lower count.
+For each local replica, the file holds the `DurableState` (replica id, highest promise, a known high
+watermark) and the id of the log that contains the replica's records. A log that was lost and recreated has a
+different id, which shows that the replicas of the lost log are gone. `save` returns once the state is
+durable, and is called before sending any message that relies on it. The file also counts the store's starts:
+a disk that was restored from a backup has a lower count.
 
-The file is created once, with space for all partitions of a cluster, and has two slots of `SLOT_BYTES`. A save writes the first
-slot, syncs, and writes the second. A replica can therefore make a promise on a full disk, and one slot is always intact. The
-layout of a slot, little-endian::
+The file is created once, with space for all partitions of a cluster, and has two slots of `SLOT_BYTES`. A
+save writes the first slot, syncs, and writes the second. A replica can therefore make a promise on a full
+disk, and one slot is always intact. The layout of a slot, little-endian::
 
     0   8s   magic "TMREPLC1"       16  u32  length of the body
     8   u64  sequence of the save   20  u32  CRC-32C of [0, 20) and the body
     24       the body, MessagePack: (log id, life, list of (partition, state, log id of this replica))
 
-The magic is "TMREPLC2" once any local log uses newer rules (`fold.rules`). A release that knows only the first rules would read
-such a log and keep counting by the first rules. The changed magic makes that release treat this file as damaged, and refuse to
-start.
+The magic is "TMREPLC2" once any local log uses newer rules (`fold.rules`). A release that knows only the
+first rules would read such a log and keep counting by the first rules. The changed magic makes that release
+treat this file as damaged, and refuse to start.
 
-Reading uses the intact slot with the higher sequence. No message relied on a torn first slot, because the second slot was not yet
-written; and if one slot is damaged later, the other holds the same state. If neither is intact, the promises are unknown, and
-every local replica counts as damaged.
+Reading uses the intact slot with the higher sequence. No message relied on a torn first slot, because the
+second slot was not yet written; and if one slot is damaged later, the other holds the same state. If neither
+is intact, the promises are unknown, and every local replica counts as damaged.
 """
 
 from __future__ import annotations
@@ -70,7 +71,9 @@ class ReplicasFile:
     """
 
     def __init__(self, disk: Disk, lock: AbstractContextManager[object] | None = None) -> None:
-        """Open the file; the first `save` makes it where there is none. Threads may write only if there is a `lock`.
+        """Open the file; the first `save` makes it where there is none.
+
+        Threads may write only if there is a `lock`.
 
         Raises:
             ReplicasFileError: the file is damaged.
@@ -133,9 +136,10 @@ class ReplicasFile:
     def raise_watermarks(
         self, states: dict[int, DurableState], *, has_newer_rules: bool
     ) -> Callable[[], None]:
-        """Take states that differ in their high watermarks only, and raise `life`. Return the function that saves both.
+        """Take states that differ in their high watermarks only, and raise `life`.
 
-        Any thread may call that function. It raises DiskError, after which the process must end.
+        Return the function that saves both. Any thread may call that function. It raises DiskError, after
+        which the process must end.
         """
         self.life += 1
         self.has_newer_rules |= has_newer_rules
@@ -143,7 +147,9 @@ class ReplicasFile:
         return self._prepare_write()
 
     def save(self, partition: int, state: DurableState | None) -> None:
-        """Make a partition's state durable; None forgets it. A copy under another id than before is a new one.
+        """Make a partition's state durable; None forgets it.
+
+        A copy under another id than before is a new one.
 
         Raises:
             DiskError: the disk has either the state before or this one.

@@ -1,8 +1,8 @@
-"""The state machine of one replica, which decides who leads and what is committed. Pure; see docs/internals/replication.md.
+"""The state machine of one replica, which decides who leads and what is committed.
 
-A method that takes `now_ns` (monotonic, valid within this process) may add to `effects`. After each such call the driver takes
-the effects and executes them, in order, before the next call. `follower`, `election` and `leader` implement the three roles of a
-replica. Role transitions:
+Pure; see docs/internals/replication.md. A method that takes `now_ns` (monotonic, valid within this process)
+may add to `effects`. After each such call the driver takes the effects and executes them, in order, before
+the next call. `follower`, `election` and `leader` implement the three roles of a replica. Role transitions:
 
     FOLLOWER --key created--> CANDIDATE --majority, most advanced log--> STARTING --start committed--> LEADER
         ^                         |                                         |                            |

@@ -1,7 +1,8 @@
 """The state of a replica: its role, its promises and its log.
 
-The functions in `follower`, `election`, `membership_changes` and `leader` advance this state, each module for one part of the
-protocol. Nothing here blocks: methods change the state and add to `effects`, which the driver executes.
+The functions in `follower`, `election`, `membership_changes` and `leader` advance this state, each module for
+one part of the protocol. Nothing here blocks: methods change the state and add to `effects`, which the driver
+executes.
 """
 
 from __future__ import annotations
@@ -35,10 +36,11 @@ _NO_MEMBERS = Membership(())
 
 
 def parting_point(own: Tail, own_end: int, other: Tail, other_end: int, floor: int) -> int:
-    """Return the offset where two logs part: below it they are equal. `floor`: they are known to be equal up to there.
+    """Return the offset where two logs part: below it they are equal.
 
-    Each epoch has one leader, and so one history. Of the highest epoch that both logs have, both hold the first records, and
-    all records before these are the same in both (the log matching property; Ongaro, section 5.3).
+    `floor`: they are known to be equal up to there. Each epoch has one leader, and so one history. Of the
+    highest epoch that both logs have, both hold the first records, and all records before these are the same
+    in both (the log matching property; Ongaro, section 5.3).
     """
     ends = dict(other)
     for epoch, end in reversed(own):
@@ -103,7 +105,8 @@ class ReplicaState:
         self.verified_end = 0
         self.acknowledged_end = -1  # the end in the last acknowledgement
         self.leader_end = 0  # the highest known end of a leader's log: tells the own lag
-        # Whether this copy has once had everything that its leader had committed, since its start or its last snapshot.
+        # Whether this copy has once had everything that its leader had committed, since its start or its last
+        # snapshot.
         self.has_caught_up = False
         self.candidate_since_ns = self.led_since_ns = 0
         self.ticked_ns = now_ns  # when `tick` was called last
@@ -179,7 +182,8 @@ class ReplicaState:
     def is_only_and_damaged(self) -> bool:
         """Whether this is the partition's only copy, and damaged: it keeps the key, so that readers get the reason.
 
-        A copy that has lost its log knows the founding members at best. But every later member has registered first.
+        A copy that has lost its log knows the founding members at best. But every later member has registered
+        first.
         """
         return (
             self.role is Role.DAMAGED
@@ -196,12 +200,18 @@ class ReplicaState:
     # ------------------------------------------------------------ promises
 
     def may_promise(self, epoch: int, instance: str) -> bool:
-        """Return whether an epoch may be promised. An equal epoch of another instance may not: no restarted node resumes one."""
+        """Return whether an epoch may be promised.
+
+        An equal epoch of another instance may not: no restarted node resumes one.
+        """
         state = self.state
         return epoch > state.promised or (epoch == state.promised and instance == state.instance)
 
     def promise(self, epoch: int, instance: str, now_ns: int) -> None:
-        """Obey this epoch from now on, and no lower one. The promise is persisted before any later message is sent."""
+        """Obey this epoch from now on, and no lower one.
+
+        The promise is persisted before any later message is sent.
+        """
         if (epoch, instance) == (self.state.promised, self.state.instance):
             return
         if self.epoch and self.epoch < epoch:
@@ -210,13 +220,17 @@ class ReplicaState:
             self.state,
             promised=epoch,
             instance=instance,
-            # As far as the records are on disk: a log that lacks them after a restart is then known to be damaged.
+            # As far as the records are on disk: a log that lacks them after a restart is then known to be
+            # damaged.
             high_watermark=max(self.state.high_watermark, min(self.high_watermark, self.durable_end)),
         )
         self.effects.append(Persist(self.state))
 
     def step_down(self, reason: str, now_ns: int, *, backoff_ns: int = waiting_times.DEPOSED_NS) -> None:
-        """Stop leading, or trying to, and delete the leader key. That does no harm where another node has the key by now."""
+        """Stop leading, or trying to, and delete the leader key.
+
+        That does no harm where another node has the key by now.
+        """
         epoch, was = self.epoch, self.role
         self.role = Role.FOLLOWER
         self.why = reason
@@ -317,10 +331,14 @@ class ReplicaState:
                 self.history.append(Membership(members_of(record), record.meta.base_offset))
 
     def truncate(self, new_end: int, now_ns: int) -> bool:
-        """Cut the log; where that would cut committed records, note a fault and return False. Raises BackpressureError."""
+        """Cut the log; where that would cut committed records, note a fault and return False.
+
+        Raises BackpressureError.
+        """
         if new_end < self.high_watermark:
             self.fault(
-                f"the leader's log diverges from this log at {new_end}, below the high watermark {self.high_watermark}",
+                f"the leader's log diverges from this log at {new_end}, below the high watermark "
+                f"{self.high_watermark}",
                 now_ns,
             )
             return False

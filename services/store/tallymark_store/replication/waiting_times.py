@@ -1,6 +1,7 @@
 """Election backoff: how long a replica waits before competing for the leader key again, after it was deposed or lost an election.
 
-The time that other replicas wait for an unresponsive leader is the lease duration, set by `lease_ttl_seconds`.
+The time that other replicas wait for an unresponsive leader is the lease duration, set by
+`lease_ttl_seconds`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from typing import Final
 
 from tallymark_store.replication.ports import ReplicaConfig
 
-# After the leader lost its key or its lease, or another replica took the lead. The coordinator alone decides who gets the key.
+# After the leader lost its key or its lease, or another replica took the lead. The coordinator alone decides
+# who gets the key.
 DEPOSED_NS: Final = 0
 # After the coordinator refused to create the key, or another replica had promised a higher epoch.
 KEY_REFUSED_NS: Final = 50_000_000

@@ -95,8 +95,9 @@ class WalLog:
     def read(self, start: int, bytes_max: int) -> list[Record]:
         """Read records from the boundary `start` on: at least one if there is one, and no more than fit `bytes_max`.
 
-        The result is empty where no record begins at `start`, as other nodes send such offsets, too. A record's payload comes
-        in the pieces that were appended before its sync, and as a view of the log's files after it.
+        The result is empty where no record begins at `start`, as other nodes send such offsets, too. A
+        record's payload comes in the pieces that were appended before its sync, and as a view of the log's
+        files after it.
 
         Raises:
             DamagedError: a record of this copy is damaged.
@@ -118,7 +119,9 @@ class WalLog:
         return records
 
     def memberships(self) -> list[Membership]:
-        """Read all membership records of the log, ascending. A checkpoint has the memberships before the log's start.
+        """Read all membership records of the log, ascending.
+
+        A checkpoint has the memberships before the log's start.
 
         Raises:
             DamagedError: a record can't be read.

@@ -1,7 +1,7 @@
 """The wire format between stores: bundles of replica messages and their records.
 
-A bundle contains all messages that one store sends to another at the end of one event loop iteration, for all partitions. It is
-the body of one REPLICATE frame. Little-endian::
+A bundle contains all messages that one store sends to another at the end of one event loop iteration, for all
+partitions. It is the body of one REPLICATE frame. Little-endian::
 
     0   u32  CRC-32C of the following bytes, up to the records' payloads
     4   u32  length of the head
@@ -18,8 +18,9 @@ With each message, the head carries the metadata of its records, `_META.size` by
     24  i64  append time
     32  i64  lowest event time
 
-Pure: no socket, no clock. For any bytes from a peer, `decode` either returns a valid bundle or raises `RemoteProtocolError`.
-`Transport` is the port that carries bundles: one-way, and without a delivery guarantee.
+Pure: no socket, no clock. For any bytes from a peer, `decode` either returns a valid bundle or raises
+`RemoteProtocolError`. `Transport` is the port that carries bundles: one-way, and without a delivery
+guarantee.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ from tallymark_store.wal.format import INTERNAL_KINDS, PAYLOAD_BYTES_MAX, crc_of
 MESSAGES_MAX: Final = 65_536  # in one bundle
 BUNDLE_BYTES_MAX: Final = limits.REPLICATE_FRAME_BYTES_MAX
 HEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-# A bundle is closed when it has reached this: the rest goes into the next, so that no frame holds up others for long.
+# A bundle is closed when it has reached this: the rest goes into the next, so that no frame holds up others
+# for long.
 BUNDLE_BYTES_SOFT: Final = 8 * 1024 * 1024
 
 _PREFIX = struct.Struct("<II")
@@ -59,7 +61,8 @@ class Transport(Protocol):
     def send(self, node_id: str, parts: Sequence[BytesLike]) -> bool:
         """Send one bundle, made of `parts`; they are not copied, and must not change. Never waits.
 
-        Returns False where the bundle was dropped at once: the peer isn't reached, or too many bytes wait for it already.
+        Returns False where the bundle was dropped at once: the peer isn't reached, or too many bytes wait for
+        it already.
         """
         ...
 
@@ -71,12 +74,16 @@ class Outgoing(NamedTuple):
     records: Sequence[Record]
 
 
-# By identity of a message's records: their metas, the length of their payloads, and the records, to keep the identity.
+# By identity of a message's records: their metas, the length of their payloads, and the records, to keep the
+# identity.
 Packed = dict[int, tuple[bytes, int, Sequence[Record]]]
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a store that it tells in every bundle. An older release passes over fields that it doesn't know."""
+    """The state of a store that it tells in every bundle.
+
+    An older release passes over fields that it doesn't know.
+    """
 
     wall_ns: int = 0  # its wall time when the bundle was made; 0 = unknown
     is_full: bool = False  # its log has no room

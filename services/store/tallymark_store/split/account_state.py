@@ -26,7 +26,8 @@ from tallymark_store.partition.refusals import Refusals
 from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.split.totals import gathered_texts
 
-# The numbers that one name can have lie closer together than this. The numbers of different names hardly ever do.
+# The numbers that one name can have lie closer together than this. The numbers of different names hardly ever
+# do.
 _NEIGHBOURS: Final = 1 << 20
 
 
@@ -164,7 +165,10 @@ class AccountState:
         )
 
     def _correction_of(self, place: int, old: Correction) -> Correction:
-        """Return a correction with a successor's events. Its terms name every partition that has it from now on."""
+        """Return a correction with a successor's events.
+
+        Its terms name every partition that has it from now on.
+        """
         successors, until = self._successors, old.terms.until
         numbers = (
             range(successors.new_count)
@@ -215,6 +219,7 @@ def _check_second_choices(names: AccountNames, new_count: int) -> None:
         name = names.name_of(number).encode()
         if name and names.find(name, new_count) != (number, True):
             raise InvalidRequestError(
-                f"the account {name.decode()!r} shares its hash with another name, and would lose its number among "
+                f"the account {name.decode()!r} shares its hash with another name, and would lose its number "
+                "among "
                 f"{new_count} partitions: choose another number of partitions"
             )

@@ -1,7 +1,8 @@
 """Splits a partition's files of remembered event ids among its successors.
 
-An id is stored as a hash, which doesn't reveal the account. The account is found in the archive, by the offset of the id's event.
-If the archive dropped that event, every successor gets the id; it can't match an event of another account.
+An id is stored as a hash, which doesn't reveal the account. The account is found in the archive, by the
+offset of the id's event. If the archive dropped that event, every successor gets the id; it can't match an
+event of another account.
 """
 
 from __future__ import annotations
@@ -66,7 +67,10 @@ class IdSplit:
                 self.files[place].append((name, file.start, file.end))
 
     def limit_files(self) -> None:
-        """Join files where a successor has more than a checkpoint lists. Raises CheckpointError, DiskError."""
+        """Join files where a successor has more than a checkpoint lists.
+
+        Raises CheckpointError, DiskError.
+        """
         for disk, files in zip(self._disks, self.files, strict=True):
             while len(files) >= checkpoint.ID_FILES_MAX:
                 newest = files[-_MERGED_FILES:]

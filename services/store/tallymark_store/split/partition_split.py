@@ -6,11 +6,13 @@ Each step may take long. Run the steps in a thread, one at a time:
     begin           starts from the source checkpoint
     take            applies log records; called repeatedly
     split_cold      once: writes the cells of past periods and days to the successors
-    flush           writes raw events and event ids to the successors; `take` also does this when many are pending
-    finish          writes the successors' checkpoints and manifests at the log's end; repeat it after further records
+    flush           writes raw events and event ids to the successors; `take` also does this when many are
+                    pending
+    finish          writes the successors' checkpoints and manifests at the log's end; repeat it after further
+                    records
 
-`finish` therefore writes only the active state, however old the partition is. A successor gets no records of the source log: its
-own log begins at the end of the checkpoint.
+`finish` therefore writes only the active state, however old the partition is. A successor gets no records of
+the source log: its own log begins at the end of the checkpoint.
 """
 
 from __future__ import annotations
@@ -57,7 +59,8 @@ from tallymark_store.wal import RecordMeta, WalConfig, open_wal
 _WAL: Final = WalConfig(segment_bytes=8 * 1024 * 1024)
 _SYNC_BYTES: Final = 4 * 1024 * 1024  # of the log between two syncs
 _FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # bounds the ids in memory, and the log on the disk
-# The parts of a checkpoint that every successor gets as they are. A part that is in no list would be lost or doubled.
+# The parts of a checkpoint that every successor gets as they are. A part that is in no list would be lost or
+# doubled.
 _COMMON: Final = (
     "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "fold.cell_floors",
     "ledger.features", "ledger.posted", "ledger.zones",
@@ -66,7 +69,10 @@ _COMMON: Final = (
 
 
 class RecordEnd(NamedTuple):
-    """An offset at which a record ends, with that record's epoch and append time. Two logs that agree in these are equal below."""
+    """An offset at which a record ends, with that record's epoch and append time.
+
+    Two logs that agree in these are equal below.
+    """
 
     offset: int
     epoch: int
@@ -152,12 +158,16 @@ class PartitionSplit:
         return RecordEnd(index.log_end, index.last_epoch(), index.last_append_ns())
 
     def take(self, records: Iterable[tuple[RecordMeta, bytes]]) -> None:
-        """Take the next committed records. Raises RemoteProtocolError where they don't follow the log, DiskError."""
+        """Take the next committed records.
+
+        Raises RemoteProtocolError where they don't follow the log, DiskError.
+        """
         partition, waiting = self.partition, 0
         for meta, payload in records:
             if meta.base_offset != partition.log_end:
                 raise RemoteProtocolError(
-                    f"partition {meta.partition}: a record at offset {meta.base_offset} follows the end at {partition.log_end}"
+                    f"partition {meta.partition}: a record at offset {meta.base_offset} follows the end at "
+                    f"{partition.log_end}"
                 )
             self._wal.append(meta, [payload])
             waiting += len(payload)
@@ -174,7 +184,10 @@ class PartitionSplit:
         return min(self._archive.end_offset, self._split_ids_end)
 
     def split_cold(self) -> None:
-        """Give the successors the cells, alert records and month records of ended time. Raises DamagedError, DiskError."""
+        """Give the successors the cells, alert records and month records of ended time.
+
+        Raises DamagedError, DiskError.
+        """
         fold = self.partition.fold
         spill_what_is_over(self.partition, self._scratch.at("checkpoints"))
         self._totals.split_files(fold, self._scratch)
@@ -186,7 +199,10 @@ class PartitionSplit:
             )
 
     def flush(self) -> None:
-        """Give the successors the raw events and the ids up to the log's end. Raises DamagedError, DiskError."""
+        """Give the successors the raw events and the ids up to the log's end.
+
+        Raises DamagedError, DiskError.
+        """
         partition = self.partition
         assert partition.applied == partition.log_end, "the log reaches the checkpoint, and is folded"
         self._flush_events()
@@ -280,7 +296,8 @@ class PartitionSplit:
         rules = msgspec.structs.replace(fold.rules, predecessors=predecessors)
         alerts, positions, filed_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
         if number != fold.partition:
-            # A history of its own: another move of the same old cluster must not give its alerts the same ids.
+            # A history of its own: another move of the same old cluster must not give its alerts the same
+            # ids.
             alerts, positions, filed_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_name(self._rng), self.partition.judged.last_append_ns, 0)
         return share.tables | {

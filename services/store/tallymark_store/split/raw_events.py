@@ -45,7 +45,8 @@ class ArchiveSplit:
                 owners[group.column("offset").to_numpy() - start] = places
                 for writer, rows in zip(writers, self._successors.rows(places), strict=True):
                     if len(rows):
-                        # An erasure clears only the files of the account's own partition, so no word of another account may stay.
+                        # An erasure clears only the files of the account's own partition, so no word of
+                        # another account may stay.
                         writer.add(compacted(group.take(rows), also_small=True))
             for files, writer in zip(self._files, writers, strict=True):
                 if (made := writer.finish()) is not None:

@@ -1,4 +1,7 @@
-"""The successors of a partition, and which of them owns an account or an event. A successor is identified by its index."""
+"""The successors of a partition, and which of them owns an account or an event.
+
+A successor is identified by its index.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,10 @@ class Successors:
         return partition_of(account, self.new_count) // self.old_count
 
     def rows(self, places: Ints) -> Iterator[Ints]:
-        """Yield for each successor its rows, ascending, given each row's successor. A row with UNKNOWN belongs to all."""
+        """Yield for each successor its rows, ascending, given each row's successor.
+
+        A row with UNKNOWN belongs to all.
+        """
         order = np.argsort(places.astype(np.int16), kind="stable")
         edges = np.searchsorted(places[order], np.arange(len(self) + 1))
         common = order[: edges[0]]

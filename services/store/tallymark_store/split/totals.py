@@ -1,10 +1,10 @@
 """Splits a partition's totals: cells, sets and thresholds, in files and in memory, with the dimension values that they use.
 
-The source partition's cell files are split once, while the source cluster is still serving. The cutover splits only the cells in
-memory, which supersede older cells in the files, as in any store.
+The source partition's cell files are split once, while the source cluster is still serving. The cutover
+splits only the cells in memory, which supersede older cells in the files, as in any store.
 
-An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in that successor,
-because a later erasure of the value's last account reaches only that account's partition.
+An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in
+that successor, because a later erasure of the value's last account reaches only that account's partition.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class _Filed(NamedTuple):
     """A successor's files of cells."""
 
     names: list[str]  # one for each month
-    combos: Ints  # the old numbers of the combinations that the files have, ascending; their new numbers count from 1
+    # the old numbers of the combinations that the files have, ascending; their new numbers count from 1
+    combos: Ints
     combos_of_others: Ints  # the same, of accounts that aren't erased
     cells: int
     members: int
@@ -75,7 +76,9 @@ class TotalsSplit:
     # ------------------------------------------------------------ files
 
     def split_files(self, fold: Fold, scratch: Disk) -> None:
-        """Give each successor its share of the fold's files, a file for each month. The fold gets no further file.
+        """Give each successor its share of the fold's files, a file for each month.
+
+        The fold gets no further file.
 
         Raises:
             DamagedError, DiskError: a file can't be read or written.
@@ -95,7 +98,10 @@ class TotalsSplit:
         scratch.remove(_RECORDS)
 
     def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
-        """Split the files again if accounts were erased since, and the files have combinations. Raises as `split_files`."""
+        """Split the files again if accounts were erased since, and the files have combinations.
+
+        Raises as `split_files`.
+        """
         if fold.erased is not self._erased and any(len(filed.combos) for filed in self._filed):
             self.split_files(fold, scratch)
 
@@ -188,7 +194,8 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) ->
     )
     is_kept[combos[:, C_CODES:]] = True
     if is_heir:
-        # Replacements have the partition's number in their text, so the heir has to know them all, or it would give one out again.
+        # Replacements have the partition's number in their text, so the heir has to know them all, or it
+        # would give one out again.
         is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
     combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]
     values = values[is_kept[VALUES:]]

@@ -1,7 +1,7 @@
 """Advice to the operator for each cause of a finding, consistent with how startup handles that damage.
 
-If the log is complete, startup rebuilds damaged state from it. Otherwise the partition is restored from other replicas or a
-backup.
+If the log is complete, startup rebuilds damaged state from it. Otherwise the partition is restored from other
+replicas or a backup.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 _RESTORE: Final = (
-    "restore the newest backup into a new directory, and keep this one: later events can be resent from its archive "
+    "restore the newest backup into a new directory, and keep this one: later events can be resent from its "
+    "archive "
     "(docs/guides/back-up-and-restore.md)"
 )
 
@@ -22,11 +23,13 @@ MIXED: Final = "no server starts while files of another log are in the log's fol
 REPLICAS: Final = "start the server: it repairs REPLICAS automatically"
 WAL_START: Final = "start the server: it uses the backup copy of wal-start or reads the whole log; the next checkpoint rewrites it"
 TAIL: Final = (
-    "start the server, stop it, and verify again: the start drops an incomplete write at the end of the log, so anything "
+    "start the server, stop it, and verify again: the start drops an incomplete write at the end of the log, "
+    "so anything "
     "still found is damage"
 )
 UNNEEDED: Final = (
-    "the log has lost no record: the damage is outside the records. You can start the server; the finding remains until that "
+    "the log has lost no record: the damage is outside the records. You can start the server; the finding "
+    "remains until that "
     "log segment is dropped"
 )
 DEFECT: Final = (
@@ -34,7 +37,8 @@ DEFECT: Final = (
     "Tallymark. Keep this directory as it is, and report the findings"
 )
 OTHER: Final = (
-    f"keep this directory as it is; if other stores have its partitions, start this store with an empty directory; "
+    "keep this directory as it is; if other stores have its partitions, start this store with an empty "
+    "directory; "
     f"otherwise {_RESTORE}"
 )
 
@@ -47,8 +51,10 @@ def cluster_file(path: str, cluster_id: str) -> str:
 def refused(partition: int) -> str:
     """Return advice for a copy whose log is damaged, or whose checkpoint is damaged while the log's beginning is gone."""
     return (
-        f"partition {partition} is refused, from the next start on or as soon as the damage is read, and the others are "
-        f"served. If other stores have replicas of it, just start this store: they restore it. If this is the only "
+        f"partition {partition} is refused, from the next start on or as soon as the damage is read, and the "
+        "others are "
+        "served. If other stores have replicas of it, just start this store: they restore it. If this is "
+        "the only "
         f"replica, {_RESTORE}"
     )
 
@@ -56,7 +62,8 @@ def refused(partition: int) -> str:
 def counted_again(partition: int) -> str:
     """Return advice for a damaged checkpoint beside a whole log."""
     return (
-        f"partition {partition}: nothing is lost, as its log is complete. Move its folder checkpoints/p-{partition:04d} out of "
+        f"partition {partition}: nothing is lost, as its log is complete. Move its folder "
+        f"checkpoints/p-{partition:04d} out of "
         f"this directory, and start the server: it recounts everything from the log"
     )
 
@@ -74,15 +81,18 @@ def checkpoint_file_lost(partition: int) -> str:
 def archived_again(partition: int) -> str:
     """Return advice for a damaged archive beside a whole log."""
     return (
-        f"partition {partition}: nothing is lost, as its log is complete. Move its folder archive/p-{partition:04d} out of this "
+        f"partition {partition}: nothing is lost, as its log is complete. Move its folder "
+        f"archive/p-{partition:04d} out of this "
         f"directory, and start the server: it rebuilds the archive from the log"
     )
 
 
 def _archive_given_up(partition: int) -> str:
     return (
-        f"move the folder archive/p-{partition:04d} out of this directory, and keep it: any Parquet reader can read what is "
-        f"left. The next start creates a new archive from the start of the log. If `archive_url` is set, copy the remote files "
+        f"move the folder archive/p-{partition:04d} out of this directory, and keep it: any Parquet reader "
+        "can read what is "
+        "left. The next start creates a new archive from the start of the log. If `archive_url` is set, "
+        "copy the remote files "
         f"first: the server removes files that its manifest doesn't list"
     )
 
@@ -90,8 +100,10 @@ def _archive_given_up(partition: int) -> str:
 def archive_file_lost(partition: int) -> str:
     """Return advice for a damaged file that is the only place of old raw events."""
     return (
-        f"partition {partition}: its totals are correct, but old raw events can't be read. A backup may have the file, as "
-        f"objects/archive-{partition:04d}/<checksum>-<length>-<name>: copy it here under its name while the server is "
+        f"partition {partition}: its totals are correct, but old raw events can't be read. A backup may have "
+        "the file, as "
+        f"objects/archive-{partition:04d}/<checksum>-<length>-<name>: copy it here under its name while the "
+        "server is "
         f"stopped, and verify again. Without a backup, {_archive_given_up(partition)}"
     )
 

@@ -1,9 +1,10 @@
 """Verifies archive files, on their own and against the log.
 
-Length and checksum show that a file is unchanged. Further checks show that it was written correctly: its rows are sorted, lie
-within the file's offset and time ranges, and contain no offset twice. If the log still holds the offsets, it is archived again
-in memory, slice by slice, and the sums of the row hashes are compared. Memory therefore holds one row group, one slice and the
-offsets of one file. Events that retention may have dropped are excluded on both sides, and counted.
+Length and checksum show that a file is unchanged. Further checks show that it was written correctly: its rows
+are sorted, lie within the file's offset and time ranges, and contain no offset twice. If the log still holds
+the offsets, it is archived again in memory, slice by slice, and the sums of the row hashes are compared.
+Memory therefore holds one row group, one slice and the offsets of one file. Events that retention may have
+dropped are excluded on both sides, and counted.
 """
 
 from __future__ import annotations
@@ -214,7 +215,8 @@ class ArchiveFiles:
     ) -> None:
         """Compare the files with the log, where the log still has their offsets.
 
-        Call it only if the files are sound. Erased events are compared by what they keep, but for their dimensions.
+        Call it only if the files are sound. Erased events are compared by what they keep, but for their
+        dimensions.
         """
         self._blanking = Blanking(erased, {})
         manifest = self.manifest
@@ -244,7 +246,8 @@ class ArchiveFiles:
             if gone > item.events or (is_all and gone < item.events):
                 self._find(
                     manifests.NAME,
-                    f"the number of missing events of metric {item.metric!r} differs from the number recorded as dropped",
+                    f"the number of missing events of metric {item.metric!r} differs from the number "
+                    "recorded as dropped",
                     expected=item.events,
                     found=gone,
                 )

@@ -81,7 +81,8 @@ def _report_days(
     for account, slot, start, combination in keys[:NAMED_MAX]:
         key = account, slot, start, combination
         report.find(
-            f"the total of account {account}, metric {recounted.schemas.record(slot).schema.code!r}, on the day from "
+            f"the total of account {account}, metric {recounted.schemas.record(slot).schema.code!r}, on the "
+            "day from "
             f"{start} ns, dimensions {list(combination)}, doesn't match its events",
             file=folder,
             partition=number,

@@ -1,14 +1,16 @@
 """Verifies a stopped store's data directory: every byte is as it was written, and every total matches its events.
 
-It checks CLUSTER and REPLICAS, the log files byte by byte (`log_files`), and the result of recovering the log (`overlay_disk`).
-Then, for each partition, it checks the checkpoint and the archive files (`archived_files`), and recounts the totals.
+It checks CLUSTER and REPLICAS, the log files byte by byte (`log_files`), and the result of recovering the log
+(`overlay_disk`). Then, for each partition, it checks the checkpoint and the archive files (`archived_files`),
+and recounts the totals.
 
-If the log still holds a partition's first record, the recount folds the whole log and compares the entire state with the newest
-checkpoint. Cells that don't fit in memory are spilled (`scratch_room`). If the start of the log was dropped, the recount covers
-only billing period totals, from the archive and the log (`recount`). Day cells, dimension sets and the ids of dropped records
-are then taken from the checkpoint unchecked.
+If the log still holds a partition's first record, the recount folds the whole log and compares the entire
+state with the newest checkpoint. Cells that don't fit in memory are spilled (`scratch_room`). If the start of
+the log was dropped, the recount covers only billing period totals, from the archive and the log (`recount`).
+Day cells, dimension sets and the ids of dropped records are then taken from the checkpoint unchecked.
 
-Nothing on disk is changed. Damage is reported as a finding, never raised; only an unreadable disk raises DiskError.
+Nothing on disk is changed. Damage is reported as a finding, never raised; only an unreadable disk raises
+DiskError.
 """
 
 from __future__ import annotations

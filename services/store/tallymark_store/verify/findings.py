@@ -1,7 +1,7 @@
 """The report of a verification: a limited number of findings, plus notes, advice and progress.
 
-A **finding** is a difference between the data and what was written or counted; it fails the verification. A **note** reports a
-stray file or a skipped check; it doesn't fail the verification.
+A **finding** is a difference between the data and what was written or counted; it fails the verification. A
+**note** reports a stray file or a skipped check; it doesn't fail the verification.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Verifies the files of the write-ahead log, byte by byte.
 
-Every byte of a segment belongs to one of the two headers, to a group, to the zeros between groups, or to the zeros after the last
-group, and is checked. Group headers, record headers, payloads and marker tables have checksums. All segments are read, including
-those that startup skips. Recovery then checks that the records are consistent with each other (`directory`).
+Every byte of a segment belongs to one of the two headers, to a group, to the zeros between groups, or to the
+zeros after the last group, and is checked. Group headers, record headers, payloads and marker tables have
+checksums. All segments are read, including those that startup skips. Recovery then checks that the records
+are consistent with each other (`directory`).
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ class LogFiles:
         if self._open_end is not None:
             name, position = self._open_end
             self._report.find(
-                "bytes at the end of the log are not a complete group: either a write that a crash interrupted (then nothing "
+                "bytes at the end of the log are not a complete group: either a write that a crash "
+                "interrupted (then nothing "
                 "acknowledged is in them, and the next start drops them), or damage",
                 file=name,
                 position=position,
@@ -140,7 +142,8 @@ class LogFiles:
                 self._find(
                     number,
                     bad,
-                    f"the data between position {position} and the group at {group.header.position} cannot be read",
+                    f"the data between position {position} and the group at {group.header.position} cannot "
+                    "be read",
                 )
             self._closed()
             self._group(number, data, group)
@@ -168,7 +171,8 @@ class LogFiles:
         if self._expected >= 0 and header.number != self._expected:
             # An earlier start has skipped damage here. Recovery says which copies that concerns.
             self._report.note(
-                f"{self._folder}/{segment_name(number)} at {header.position}: group {header.number} follows group "
+                f"{self._folder}/{segment_name(number)} at {header.position}: group {header.number} follows "
+                "group "
                 f"{self._expected - 1}"
             )
         self._expected = header.number + 1

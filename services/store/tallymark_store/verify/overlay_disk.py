@@ -1,7 +1,8 @@
 """A disk overlay that keeps all changes in memory, so that recovery can run on a log without modifying it.
 
-New files exist only in memory. Removals and renames are visible only through this object. Writes to files on the real disk are
-discarded: recovery only rewrites existing bytes, zeros a torn tail and writes markers, and never reads any of them back.
+New files exist only in memory. Removals and renames are visible only through this object. Writes to files on
+the real disk are discarded: recovery only rewrites existing bytes, zeros a torn tail and writes markers, and
+never reads any of them back.
 """
 
 from __future__ import annotations

@@ -68,7 +68,8 @@ class PartitionCheck:
             recounted = self._recounted(running)
         elif running is None and not is_mendable:
             self._report.find(
-                f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier state",
+                f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier "
+                "state",
                 file=self._checkpoints,
                 partition=self._number,
             )
@@ -92,22 +93,25 @@ class PartitionCheck:
         lost = self._lost_archive(names)
         if lost:
             self._report.find(
-                f"the log begins at offset {index.log_start}, and the archive of the earlier events is gone: {lost}",
+                f"the log begins at offset {index.log_start}, and the archive of the earlier events is gone: "
+                f"{lost}",
                 file=self._archive,
                 partition=self._number,
             )
             self._report.advise(advice.archive_lost(self._number))
         else:
             self._report.note(
-                f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, and "
+                f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, "
+                "and "
                 f"there is no archive"
             )
 
     def _lost_archive(self, names: set[str]) -> str:
         """Return what shows that a partition without a manifest had an archive; "" where nothing does.
 
-        The log of a copy that began with a snapshot begins late, too. If archiving is on, a manifest says where the archive begins.
-        If archiving never was on, there is no archive at all, and no file of the log was ever removed.
+        The log of a copy that began with a snapshot begins late, too. If archiving is on, a manifest says
+        where the archive begins. If archiving never was on, there is no archive at all, and no file of the
+        log was ever removed.
         """
         if manifests.LACKS in names:
             return "it was not in the backup that this was restored from"
@@ -137,7 +141,8 @@ class PartitionCheck:
             for name in names:
                 if name not in listed and name != "MANIFEST":
                     report.note(
-                        f"{self._checkpoints}/{name} is not listed by the manifest: it is finished, or removed, at the "
+                        f"{self._checkpoints}/{name} is not listed by the manifest: it is finished, or "
+                        "removed, at the "
                         f"next start"
                     )
             if manifest is None:
@@ -365,7 +370,8 @@ class PartitionCheck:
                 return
             if manifest.covered(index.log_start) != [(0, index.log_start)]:
                 report.note(
-                    f"partition {number} was not recounted: its archive begins at offset {manifest.start_offset}, or "
+                    f"partition {number} was not recounted: its archive begins at offset "
+                    f"{manifest.start_offset}, or "
                     f"has gaps"
                 )
                 return
@@ -407,7 +413,8 @@ class PartitionCheck:
                 gone.unseen -= counted.taken_out
                 for total in compare(running.fold.schemas, gone.without(told), gone.without(recounted)):
                     report.find(
-                        f"the running total of account {total.account}, metric {total.code!r}, in the period from "
+                        f"the running total of account {total.account}, metric {total.code!r}, in the period "
+                        "from "
                         f"{total.start_ns} ns doesn't match the archive and the log",
                         file=self._checkpoints,
                         partition=number,
@@ -417,7 +424,8 @@ class PartitionCheck:
                 report.looked_at("totals compared", len(recounted))
             for item, missing in gone.differences():
                 report.find(
-                    f"the number of missing events of metric {item.metric!r} differs from the number recorded as dropped",
+                    f"the number of missing events of metric {item.metric!r} differs from the number "
+                    "recorded as dropped",
                     file=f"{self._archive}/MANIFEST.json",
                     partition=number,
                     expected=item.events,
@@ -427,8 +435,10 @@ class PartitionCheck:
                 report.advise(advice.DEFECT)
             if gone.skipped:
                 report.note(
-                    f"partition {number}: totals of {gone.skipped} billing periods were compared by event count "
-                    f"only, as raw events of {', '.join(item.metric for item in manifest.dropped)} were dropped"
+                    f"partition {number}: totals of {gone.skipped} billing periods were compared by event "
+                    "count "
+                    f"only, as raw events of {', '.join(item.metric for item in manifest.dropped)} were "
+                    "dropped"
                 )
         except DamagedError as error:
             report.find(error.message, file=self._log, partition=number)

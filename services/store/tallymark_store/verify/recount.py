@@ -1,9 +1,9 @@
 """Recounts billing period totals from archived events, and compares them with the cells of a fold.
 
-This is used for partitions whose first record was dropped from the log. Event tables arrive in the sort order of an archive file.
-Each table is split wherever the metric, account or period changes, and the partial sums are merged with the earlier sums. Memory
-use therefore depends on the number of totals, not of events. Several passes, each over a share of the accounts, reduce it
-further.
+This is used for partitions whose first record was dropped from the log. Event tables arrive in the sort order
+of an archive file. Each table is split wherever the metric, account or period changes, and the partial sums
+are merged with the earlier sums. Memory use therefore depends on the number of totals, not of events. Several
+passes, each over a share of the accounts, reduce it further.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ from tallymark_store.queries.scan.archived_files import Dropped
 Ints = npt.NDArray[np.int64]
 Words = npt.NDArray[np.uint64]
 
-# A total: (slot, account, start), what is counted, and the words of a cell; the sum in halves of 32 bits until it is told.
+# A total: (slot, account, start), what is counted, and the words of a cell; the sum in halves of 32 bits
+# until it is told.
 TOTAL: Final = np.dtype(
     [
         ("slot", "<i8"), ("account", "<u8"), ("start", "<i8"), ("count", "<i8"), ("low", "<i8"), ("high", "<i8"),
@@ -250,7 +251,8 @@ class Gone:
 
     Attributes:
         skipped: how many totals were left out of the comparison.
-        unseen: events that corrections have taken out, and that no recount has met. They are dropped, and no total misses them.
+        unseen: events that corrections have taken out, and that no recount has met. They are dropped, and no
+            total misses them.
     """
 
     def __init__(
@@ -292,8 +294,8 @@ class Gone:
     def differences(self) -> list[tuple[Dropped, int]]:
         """Return the metrics whose missing events differ from the manifest's number of dropped ones, with the missing number.
 
-        More missing events always are a difference. Fewer are none where some dropped events lie behind the counted offsets, or
-        where the manifest's number is a maximum.
+        More missing events always are a difference. Fewer are none where some dropped events lie behind the
+        counted offsets, or where the manifest's number is a maximum.
         """
         found = []
         for slot, (item, _, _) in sorted(self._periods.items()):
@@ -305,7 +307,10 @@ class Gone:
 
 
 def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
-    """Return totals without the periods that retention has deleted. An archive may still have events of these."""
+    """Return totals without the periods that retention has deleted.
+
+    An archive may still have events of these.
+    """
     floors = [
         fold.schemas.period_of(slot, periods_ns)[0]
         for slot, (_, periods_ns) in cutoffs_of(fold.rules.horizons, fold.schemas).items()
@@ -383,7 +388,9 @@ def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
 
 
 def all_cells(fold: Fold) -> Iterator[Ints]:
-    """Yield all cells of a fold, first those in memory, then those in files only. Each array is valid until the next one.
+    """Yield all cells of a fold, first those in memory, then those in files only.
+
+    Each array is valid until the next one.
 
     Raises:
         DamagedError: a file is damaged.

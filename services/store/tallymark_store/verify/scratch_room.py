@@ -1,7 +1,7 @@
 """Temporary files for the cells and alert records of a recount that doesn't fit in memory.
 
-A recount needs as much space as the store's totals. Its cells are spilled as in a running store (`checkpoints.spiller`), but
-synchronously, and to a temporary folder.
+A recount needs as much space as the store's totals. Its cells are spilled as in a running store
+(`checkpoints.spiller`), but synchronously, and to a temporary folder.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The write-ahead log: one per store process, shared by its partitions.
 
-Start at `log.Wal`, the only interface that the rest of the store uses. `format` defines the bytes on disk. `writer` appends and
-syncs, `threads` runs the syncs in a thread, `segments` owns the files, and `partition_index` locates records. At startup,
-`group_scan` and `replay` read the log back and distinguish a torn tail from damage, and `recovery` prepares the log for new
-records.
+Start at `log.Wal`, the only interface that the rest of the store uses. `format` defines the bytes on disk.
+`writer` appends and syncs, `threads` runs the syncs in a thread, `segments` owns the files, and
+`partition_index` locates records. At startup, `group_scan` and `replay` read the log back and distinguish a
+torn tail from damage, and `recovery` prepares the log for new records.
 """
 
 from tallymark_store.wal.errors import (

@@ -1,11 +1,11 @@
 """The on-disk format of the write-ahead log: layouts, checksums, and validation of individual structures.
 
-This module handles one structure at a time; `group_scan` handles their sequence. Everything is little-endian. Every checksum is
-CRC-32C.
+This module handles one structure at a time; `group_scan` handles their sequence. Everything is little-endian.
+Every checksum is CRC-32C.
 
-A log is a sequence of **segment** files `wal-<16 digits>.seg`, numbered without gaps. Each is filled with zeros before it gets
-its name. The header is written at that time, both at the start and in the last 64 bytes, so that a single bad spot can't hide
-which log the segment belongs to. The header is never rewritten::
+A log is a sequence of **segment** files `wal-<16 digits>.seg`, numbered without gaps. Each is filled with
+zeros before it gets its name. The header is written at that time, both at the start and in the last 64 bytes,
+so that a single bad spot can't hide which log the segment belongs to. The header is never rewritten::
 
     0   8s   magic "TMWALSEG"      24  16s  log id, random, the same in all segments of a log
     8   u32  version               40  u64  length of the file
@@ -21,8 +21,8 @@ After the header come **groups**, one per sync, aligned to 64 bytes, each direct
     16  u64  own position          56  u32  0
     24  u64  length of the body    60  u32  salted CRC of [0, 60)
 
-Groups are numbered across the whole log, so a missing group is detected. `synced_end` is the position up to which the log was on
-disk before this group was written: bad bytes below it are damage, not a torn tail.
+Groups are numbered across the whole log, so a missing group is detected. `synced_end` is the position up to
+which the log was on disk before this group was written: bad bytes below it are damage, not a torn tail.
 
 The body is either **records**, each at a multiple of 8 bytes from the group's start::
 
@@ -40,11 +40,12 @@ or, in a group flagged MARKER, the **table** of all partitions in the log::
     0   u32  partition             8   i64  log end offset
     4   u32  flags                 16  u64  next sequence
 
-`sequence` numbers all records of a partition, including truncations and resets. If it has no gap, no record is missing, whatever
-happened to the bytes in between. Offsets alone can't show this: a lost truncation followed by new appends may end where the old
-log ended.
+`sequence` numbers all records of a partition, including truncations and resets. If it has no gap, no record
+is missing, whatever happened to the bytes in between. Offsets alone can't show this: a lost truncation
+followed by new appends may end where the old log ended.
 
-The payload of an event batch, a record of kind EVENTS, is a prefix added by the leader, followed by the gateway's bytes::
+The payload of an event batch, a record of kind EVENTS, is a prefix added by the leader, followed by the
+gateway's bytes::
 
     0   u32 checksum of the gateway's bytes (its CRC-32C, not salted)
     4   u32 number of events, n
@@ -56,8 +57,8 @@ The payload of an event batch, a record of kind EVENTS, is a prefix added by the
 
 The leader writes the verdicts once, at the first append; the events are never judged again.
 
-The salt is the CRC of the log id and the segment number, and every structure contains its own position. Bytes from another log,
-another segment or another position in this segment therefore never appear valid.
+The salt is the CRC of the log id and the segment number, and every structure contains its own position. Bytes
+from another log, another segment or another position in this segment therefore never appear valid.
 """
 
 from __future__ import annotations

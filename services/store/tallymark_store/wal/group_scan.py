@@ -1,14 +1,15 @@
 """Reads a log from its files: `Scan` finds the groups, distinguishes a torn tail from damage, and salvages records.
 
-The rule: bytes below the highest synced end recorded by any later group were once durable. If such bytes are bad, they are
-damage, and `Replay` determines which partitions are affected. Above that end, everything from the first bad group onwards is a
-torn tail: it was never acknowledged, and is dropped in whole groups.
+The rule: bytes below the highest synced end recorded by any later group were once durable. If such bytes are
+bad, they are damage, and `Replay` determines which partitions are affected. Above that end, everything from
+the first bad group onwards is a torn tail: it was never acknowledged, and is dropped in whole groups.
 
-The groups after a bad spot therefore decide whether it is damage. From the spot onwards, the scan searches for the next group at
-every multiple of 64 bytes, through the rest of the segment and all later segments. It recognises a group by its salted checksum,
-its own position, and a number no lower than expected. If the number is the expected one, nothing was lost: the spot was in unused
-space. Otherwise the spot is undecided until a group's synced end covers it (damage) or the log ends (torn tail). Within damage,
-the scan searches for individual records, since each has its own checksum and position.
+The groups after a bad spot therefore decide whether it is damage. From the spot onwards, the scan searches
+for the next group at every multiple of 64 bytes, through the rest of the segment and all later segments. It
+recognises a group by its salted checksum, its own position, and a number no lower than expected. If the
+number is the expected one, nothing was lost: the spot was in unused space. Otherwise the spot is undecided
+until a group's synced end covers it (damage) or the log ends (torn tail). Within damage, the scan searches
+for individual records, since each has its own checksum and position.
 """
 
 from __future__ import annotations
@@ -82,8 +83,9 @@ class FoundGroup(msgspec.Struct, frozen=True):
 class ScanEnd(msgspec.Struct, frozen=True):
     """Where the log ends, and how.
 
-    With `damaged`, bytes behind `end` were durable once: they must stay as they are, and nothing may be written
-    among them. Otherwise the next group goes to `end`, and the bytes behind it are a tail, to be wiped if `dirty`.
+    With `damaged`, bytes behind `end` were durable once: they must stay as they are, and nothing may be
+    written among them. Otherwise the next group goes to `end`, and the bytes behind it are a tail, to be
+    wiped if `dirty`.
     """
 
     end: Position

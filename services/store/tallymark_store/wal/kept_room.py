@@ -1,21 +1,22 @@
 """The reserved space of a nearly full log, and which records may use it.
 
-When no further segment can be created, only the rest of the current segment remains. If events filled it, no leader could begin
-an epoch; and without a leader nothing can be read, and little of the log can be dropped. Each kind of record therefore leaves
-part of that space to the kinds listed below it::
+When no further segment can be created, only the rest of the current segment remains. If events filled it, no
+leader could begin an epoch; and without a leader nothing can be read, and little of the log can be dropped.
+Each kind of record therefore leaves part of that space to the kinds listed below it::
 
     new events, which a leader judges      leave 2 parts    (so that followers have space for what a leader accepted)
     events that a follower replicates      leave 1 part     (also account names, because callers send them)
     metric schemas                         leave half a part
     epoch starts, memberships, and others  leave nothing
 
-A part is `part_bytes`: a sixteenth of a segment, at most 4 MiB. An epoch start and its accompanying records take about 400 bytes,
-so a part is enough for thousands of leaderships. A log may lack this reserve, because an older release filled it or because
-leaders used it up. Control records then get small segments of their own, from the disk's last free space, exceeding
-`log_bytes_max` by at most `overdraft_bytes`.
+A part is `part_bytes`: a sixteenth of a segment, at most 4 MiB. An epoch start and its accompanying records
+take about 400 bytes, so a part is enough for thousands of leaderships. A log may lack this reserve, because
+an older release filled it or because leaders used it up. Control records then get small segments of their
+own, from the disk's last free space, exceeding `log_bytes_max` by at most `overdraft_bytes`.
 
 On a copy-on-write file system, a preallocated segment reserves no space: each overwrite needs new disk space
-(`Disk.overwrite_bytes`). There the same priorities apply to the disk's free space, of which `disk_bytes` are reserved.
+(`Disk.overwrite_bytes`). There the same priorities apply to the disk's free space, of which `disk_bytes` are
+reserved.
 """
 
 from __future__ import annotations

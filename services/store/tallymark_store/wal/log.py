@@ -1,8 +1,8 @@
 """The write-ahead log's public interface: one object per store process, for all its partitions.
 
-`open_wal` recovers the existing files and returns a `Wal`, which appends and syncs as a `WalWriter`, reads records back, and
-drops old segments. `threads.WalThreads` syncs it off the event loop; a driver without threads, such as a simulator, calls
-`sync_all` instead.
+`open_wal` recovers the existing files and returns a `Wal`, which appends and syncs as a `WalWriter`, reads
+records back, and drops old segments. `threads.WalThreads` syncs it off the event loop; a driver without
+threads, such as a simulator, calls `sync_all` instead.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def open_wal(
     """Open the log in a folder of its own, or begin one there; return it and what recovery found.
 
     `new_log_id` is 16 random bytes, used if the folder is empty. `start` comes from the newest checkpoint, if
-    there is one. The caller looks at `Recovery.is_damaged` before it uses a partition's copy. Raises DiskError
-    if the disk fails, LogVersionError if the log is of another version.
+    there is one. The caller looks at `Recovery.is_damaged` before it uses a partition's copy. Raises
+    DiskError if the disk fails, LogVersionError if the log is of another version.
     """
     assert len(new_log_id) == LOG_ID_BYTES, "a log id has 16 bytes"
     config = config or WalConfig()
@@ -102,7 +102,10 @@ class Wal(WalWriter):
             self.sync_all()
 
     def sync_all(self) -> list[Group]:
-        """Write and sync all accepted records, here and now; return the groups. Raises DiskError as `write_group` does."""
+        """Write and sync all accepted records, here and now; return the groups.
+
+        Raises DiskError as `write_group` does.
+        """
         groups: list[Group] = []
         while (group := self.take_group()) is not None:
             try:
@@ -139,9 +142,9 @@ class Wal(WalWriter):
     def remove_segments_before(self, segment: int) -> int:
         """Remove segments below `segment`; return the bytes that became free.
 
-        Call it after `trim(segment)`, and once a checkpoint is durable whose `snapshot` was taken after that and lies at or
-        behind `segment`: without such a checkpoint, the log can't be read any more. It waits for the disk without the log's
-        lock, as nothing refers to these files any more.
+        Call it after `trim(segment)`, and once a checkpoint is durable whose `snapshot` was taken after that
+        and lies at or behind `segment`: without such a checkpoint, the log can't be read any more. It waits
+        for the disk without the log's lock, as nothing refers to these files any more.
         """
         with self._lock:
             floor = min(segment, self.synced_end.segment)
@@ -171,7 +174,8 @@ class Wal(WalWriter):
     def read_record(self, partition: int, row: int) -> tuple[RecordMeta, ByteArray]:
         """Return a record by its row in the partition's index: its header's content, and its payload.
 
-        The payload is a read-only view, good for as long as the caller keeps it. Every read verifies the checksum.
+        The payload is a read-only view, good for as long as the caller keeps it. Every read verifies the
+        checksum.
 
         Raises:
             DamagedError: the record is damaged; call `mark_damaged`.
@@ -196,7 +200,8 @@ class Wal(WalWriter):
             raise self._damaged(partition, place.segment, place.position, "its file is missing") from error
         salt = salt_of(self.log_id, place.segment)
         header = parse_record_header(salt, data, place.position, own=place.position)
-        # A header at its own place with a right checksum can be another partition's only by a defect of this program.
+        # A header at its own place with a right checksum can be another partition's only by a defect of this
+        # program.
         if header is None or (header.meta.partition, header.meta.base_offset, header.payload_bytes) != (
             partition,
             place.base_offset,

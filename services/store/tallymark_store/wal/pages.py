@@ -1,8 +1,8 @@
 """The pages of mapped files that some work is about to read, so that a thread can wait for the disk in place of the loop.
 
 Work on the loop lists its pages before it changes anything, and passes them to a `PageCheck`. If that raises
-`WouldWaitError`, the caller has a thread load the pages, and does the work again without a check. No result depends on the
-list: a page that is missing from it, or that has left memory again, only costs time.
+`WouldWaitError`, the caller has a thread load the pages, and does the work again without a check. No result
+depends on the list: a page that is missing from it, or that has left memory again, only costs time.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from tallymark_store.wal.errors import WouldWaitError
 
 Ints = npt.NDArray[np.int64]
 
-# The loop asks the system about so many ranges. A thread takes more, whose page faults are slow even without the disk.
+# The loop asks the system about so many ranges. A thread takes more, whose page faults are slow even without
+# the disk.
 RANGES_MAX: Final = 16
 _PAGE_BYTES: Final = resource.getpagesize()
 
@@ -61,7 +62,10 @@ class Pages:
         self._count += len(self._parts[-1][1])
 
     def are_loaded(self) -> bool:
-        """Return whether the loop may read the ranges now. The files of a disk in memory are always loaded."""
+        """Return whether the loop may read the ranges now.
+
+        The files of a disk in memory are always loaded.
+        """
         for view, starts, ends in self._parts:
             if not is_mapped(view):
                 continue

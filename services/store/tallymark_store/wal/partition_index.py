@@ -1,10 +1,11 @@
 """The index of one partition's records in the log: columns in offset order, for binary search.
 
-The index represents a partition's log to the rest of the process: its rows cover `[log_start, log_end)` without gaps. It holds no
-record bytes and does no I/O. A row number is valid until the next `trim` or `truncate`.
+The index represents a partition's log to the rest of the process: its rows cover `[log_start, log_end)`
+without gaps. It holds no record bytes and does no I/O. A row number is valid until the next `trim` or
+`truncate`.
 
-If a log was trimmed or began with a snapshot, its index still keeps the epoch and append time of the last record before the log's
-start. Both are needed to append to the log, and to compare it with other replicas.
+If a log was trimmed or began with a snapshot, its index still keeps the epoch and append time of the last
+record before the log's start. Both are needed to append to the log, and to compare it with other replicas.
 """
 
 from __future__ import annotations
@@ -61,8 +62,9 @@ class PartitionIndex:
         self.start_append_ns = 0
         self.next_sequence = 0  # of the partition's next record in the log, of whatever kind
         self.damaged = False  # bytes of this copy can't be trusted: nothing is appended before a reset
-        # Number of the log's group in which this process last cut or reset the partition's log. The sync of an earlier
-        # group tells nothing of the partition: its bytes are no longer in the log, whatever the log's end is by now.
+        # Number of the log's group in which this process last cut or reset the partition's log. The sync of
+        # an earlier group tells nothing of the partition: its bytes are no longer in the log, whatever the
+        # log's end is by now.
         self.cut_group = 0
         self._first = 0  # rows [_first, _last) of the columns are in use
         self._last = 0
@@ -248,7 +250,10 @@ class PartitionIndex:
 
     @classmethod
     def from_arrays(cls, arrays: dict[str, IntArray]) -> PartitionIndex:
-        """Rebuild an index from the arrays of `to_arrays`. Raises ValueError if they can't be those of an index."""
+        """Rebuild an index from the arrays of `to_arrays`.
+
+        Raises ValueError if they can't be those of an index.
+        """
         try:
             partition, log_start, log_end, next_sequence, damaged, epoch, append_ns = map(
                 int, arrays["state"]

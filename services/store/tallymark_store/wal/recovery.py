@@ -2,15 +2,15 @@
 
 Recovery changes no synced bytes. It runs these steps, each durable before the next:
 
-1. Valid groups that may not be durable are rewritten in place: their bytes may be only in the page cache, and the store
-   is about to rely on them.
+1. Valid groups that may not be durable are rewritten in place: their bytes may be only in the page cache, and
+   the store is about to rely on them.
 2. Files after the log's end are removed.
 3. A torn tail is overwritten with zeros.
 
 A crash at any point leaves a log that recovers to the same state.
 
-Files that may belong to another log are never removed or overwritten. A `WalStart` is used only if the segments carry its log id.
-If they carry several ids, or no id is readable, invalid bytes are left in place.
+Files that may belong to another log are never removed or overwritten. A `WalStart` is used only if the
+segments carry its log id. If they carry several ids, or no id is readable, invalid bytes are left in place.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ _ZEROS = bytes(1024 * 1024)
 
 
 class MixedLogError(ServerError):
-    """The folder holds segments of more than one log, and opening one could cost the other. Nothing was changed."""
+    """The folder holds segments of more than one log, and opening one could cost the other.
+
+    Nothing was changed.
+    """
 
 
 class WalStart(msgspec.Struct):
@@ -68,7 +71,10 @@ class WalStart(msgspec.Struct):
 
     @classmethod
     def from_arrays(cls, arrays: dict[str, IntArray]) -> WalStart:
-        """Rebuild the state from the arrays of `to_arrays`. Raises ValueError if they can't be those of a log."""
+        """Rebuild the state from the arrays of `to_arrays`.
+
+        Raises ValueError if they can't be those of a log.
+        """
         grouped: dict[int, dict[str, IntArray]] = {}
         try:
             segment, position, number, unproven, *log_id = (int(value) for value in arrays["wal"])
@@ -139,9 +145,9 @@ class _Segment(msgspec.Struct):
 def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> Recovered:
     """Read the log in `disk`, and make it ready for new records.
 
-    `new_log_id` is the id of the log if there is none yet. `start`, from a checkpoint, is taken over; the log is
-    read from there on, and has to have everything that `start` refers to. A `start` of another log is ignored.
-    Raises DiskError when the disk fails, LogVersionError, and MixedLogError.
+    `new_log_id` is the id of the log if there is none yet. `start`, from a checkpoint, is taken over; the log
+    is read from there on, and has to have everything that `start` refers to. A `start` of another log is
+    ignored. Raises DiskError when the disk fails, LogVersionError, and MixedLogError.
     """
     segments = _list(disk)
     ids = _log_ids(segments)
@@ -231,8 +237,10 @@ def _refuse_to_remove(segments: dict[int, _Segment], log_id: bytes, end: ScanEnd
     if end.dirty or any(number >= end.end.segment for number in strange):
         names = ", ".join(segment_name(number) for number in sorted(strange)[:10])
         raise MixedLogError(
-            f"the folder of the log {log_id.hex()} holds segments of another log, or unidentifiable segments: "
-            f"{names or 'none of them intact'}; nothing was changed: move away the segments that do not belong here, "
+            f"the folder of the log {log_id.hex()} holds segments of another log, or unidentifiable "
+            "segments: "
+            f"{names or 'none of them intact'}; nothing was changed: move away the segments that do not "
+            "belong here, "
             "and start again"
         )
 

@@ -1,10 +1,11 @@
 """Rebuilds the partitions' indexes from a log's records and markers, and determines which replicas can't be trusted.
 
-`group_scan` passes records and markers to `Replay` in log order. `Replay` knows nothing about files, and trusts no replica
-without proof. A partition's records are numbered: if no number is missing and all checksums match, the replica is intact. Where
-the log is unreadable and records may be lost (a **gap**), each partition's next record, or its entry in the next marker, shows
-whether it lost any. A partition with neither after the gap counts as damaged. A damaged replica keeps the rows before the damage,
-and accepts no records until a reset discards it.
+`group_scan` passes records and markers to `Replay` in log order. `Replay` knows nothing about files, and
+trusts no replica without proof. A partition's records are numbered: if no number is missing and all checksums
+match, the replica is intact. Where the log is unreadable and records may be lost (a **gap**), each
+partition's next record, or its entry in the next marker, shows whether it lost any. A partition with neither
+after the gap counts as damaged. A damaged replica keeps the rows before the damage, and accepts no records
+until a reset discards it.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ class Damage(msgspec.Struct, frozen=True):
 class Replay:
     """The state of a log up to the last record or marker that was given.
 
-    `partitions` may come from a checkpoint, and is taken over. `unproven` says that the log may have had further partitions,
-    of which no trace is left.
+    `partitions` may come from a checkpoint, and is taken over. `unproven` says that the log may have had
+    further partitions, of which no trace is left.
     """
 
     def __init__(self, partitions: dict[int, PartitionIndex], *, unproven: bool = False) -> None:
@@ -108,7 +109,8 @@ class Replay:
         meta = header.meta
         if header.sequence != index.next_sequence:
             return (
-                f"record {header.sequence} (offset {meta.base_offset}) follows record {index.next_sequence - 1}, "
+                f"record {header.sequence} (offset {meta.base_offset}) follows record "
+                f"{index.next_sequence - 1}, "
                 f"which ended at offset {index.log_end}: the records between them are missing"
             )
         if not payload_good:
@@ -138,7 +140,8 @@ class Replay:
                 self._lost(
                     index,
                     place,
-                    f"the log was recorded to end at offset {entry.log_end} and record {entry.next_sequence}, and "
+                    f"the log was recorded to end at offset {entry.log_end} and record "
+                    f"{entry.next_sequence}, and "
                     f"ends at offset {index.log_end} and record {index.next_sequence}",
                 )
             else:

@@ -1,10 +1,12 @@
 """Manages the log's segment files: preallocates them, hands them out in order, memory-maps them and removes them.
 
-A segment gets its final name only when it is complete: it is filled with zeros under a temporary name, synced and renamed, and
-the folder is synced. Every file named `wal-*.seg` was therefore once complete, and the files were named in order.
+A segment gets its final name only when it is complete: it is filled with zeros under a temporary name, synced
+and renamed, and the folder is synced. Every file named `wal-*.seg` was therefore once complete, and the files
+were named in order.
 
-`prepare_ahead` is meant to run in its own thread; everything else is called under the log's lock. That thread also maps the segment,
-so readers on the loop open no file. `take` waits for the disk only if that thread has fallen behind. Running out of space is not a failure: `full_reason` says why the log is full, until a later
+`prepare_ahead` is meant to run in its own thread; everything else is called under the log's lock. That thread
+also maps the segment, so readers on the loop open no file. `take` waits for the disk only if that thread has
+fallen behind. Running out of space is not a failure: `full_reason` says why the log is full, until a later
 attempt finds space.
 """
 
@@ -41,8 +43,8 @@ GROWTH = 4  # of segments, until they have their usual size: a new log writes fe
 class SegmentStore:
     """All segment files of one log.
 
-    `log_bytes_max` bounds the sum of their sizes; None: the disk does. Control records may take the sum a little higher
-    (`kept_room.overdraft_bytes`).
+    `log_bytes_max` bounds the sum of their sizes; None: the disk does. Control records may take the sum a
+    little higher (`kept_room.overdraft_bytes`).
 
     Attributes:
         ready: the numbers of the prepared segments that aren't used yet, ascending; only to be read.
@@ -102,7 +104,10 @@ class SegmentStore:
             return True
 
     def prepare_first(self) -> None:
-        """Prepare a small segment to begin with, as a start waits for it. Without room for one there is none."""
+        """Prepare a small segment to begin with, as a start waits for it.
+
+        Without room for one there is none.
+        """
         with self._preparing:
             self._prepare_next(min(self._segment_bytes, FIRST_BYTES_MAX))
 

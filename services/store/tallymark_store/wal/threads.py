@@ -1,15 +1,15 @@
 """The log's two threads: one writes and syncs groups, and the other preallocates segments.
 
-The sync thread takes all records that arrived during the previous sync, so groups grow with the load. `wake` wakes it, and costs
-almost nothing while the thread is busy. The thread calls `on_synced(group)` for every group, in order. `on_failed(error)` is
-called once, after which the log accepts no more records and the process must exit. Both callbacks usually go through
-`loop.call_soon_threadsafe`.
+The sync thread takes all records that arrived during the previous sync, so groups grow with the load. `wake`
+wakes it, and costs almost nothing while the thread is busy. The thread calls `on_synced(group)` for every
+group, in order. `on_failed(error)` is called once, after which the log accepts no more records and the
+process must exit. Both callbacks usually go through `loop.call_soon_threadsafe`.
 
-The preallocation thread prepares the next segment whenever a group starts a new segment, and every `ROOM_RETRY_S`, so a full log
-recovers by itself when space becomes available.
+The preallocation thread prepares the next segment whenever a group starts a new segment, and every
+`ROOM_RETRY_S`, so a full log recovers by itself when space becomes available.
 
-With `syncs_small`, `wake` itself writes and syncs a small group in the caller's thread, as long as the disk is fast and that
-thread has nobody else to serve: two handoffs between threads take as long as such a sync.
+With `syncs_small`, `wake` itself writes and syncs a small group in the caller's thread, as long as the disk
+is fast and that thread has nobody else to serve: two handoffs between threads take as long as such a sync.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class WalThreads:
         self._sync_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._closing = threading.Event()
         self._sync_called = False
-        # Held from the taking of a group until `on_synced` has returned: groups are reported in order, whichever thread syncs them.
+        # Held from the taking of a group until `on_synced` has returned: groups are reported in order,
+        # whichever thread syncs them.
         self._syncing = threading.Lock()
         self._segment = -1  # of the last group
         self._segment_begun = threading.Event()
@@ -68,7 +69,10 @@ class WalThreads:
         self.wake()
 
     def wake(self, *, is_alone: bool = False) -> None:
-        """Sync new records, or a marker. Call it once after a row of appends. `is_alone`: the caller's thread may wait."""
+        """Sync new records, or a marker.
+
+        Call it once after a row of appends. `is_alone`: the caller's thread may wait.
+        """
         if is_alone and self._syncs_small and self._is_quick and self._syncing.acquire(blocking=False):
             try:
                 group = self._wal.take_small_group(SMALL_BYTES_MAX)

@@ -6,9 +6,10 @@ The lifecycle of a group::
     open ------------------> in flight ----------------------------------> gone
               a record that doesn't fit closes it: pending
 
-On append, a record gets its position in a preallocated file, with space reserved for a marker after it, so an accepted record
-can't fail for lack of space. A record that isn't guaranteed to fit is refused before anything changes. Each group is one write
-and one sync, entirely within one segment. In the last segment, events leave some space for control records (`kept_room`).
+On append, a record gets its position in a preallocated file, with space reserved for a marker after it, so an
+accepted record can't fail for lack of space. A record that isn't guaranteed to fit is refused before anything
+changes. Each group is one write and one sync, entirely within one segment. In the last segment, events leave
+some space for control records (`kept_room`).
 
 The event loop appends while a thread syncs: the lock is never held during a write or sync of records.
 """
@@ -96,7 +97,8 @@ class WalWriter:
     """The part of `log.Wal` that writes.
 
     Attributes:
-        partitions: the partitions' indexes, by partition; only to be read. A record's row is there from its append on.
+        partitions: the partitions' indexes, by partition; only to be read. A record's row is there from its
+            append on.
         segments: the log's files.
         synced_end: everything below is durable.
         buffer_bytes: accepted records that aren't durable yet: what back-pressure goes by.
@@ -190,8 +192,9 @@ class WalWriter:
     def truncate(self, partition: int, new_end: int, *, epoch: int, append_ns: int) -> None:
         """Cut a partition's log to end at `new_end`, between two records, by a record of its own.
 
-        Raises as `append` does. Of the partition, only the sync of this group and of later ones tells anything:
-        an earlier group's sync is about bytes that are no longer in the log (`PartitionIndex.cut_group`).
+        Raises as `append` does. Of the partition, only the sync of this group and of later ones tells
+        anything: an earlier group's sync is about bytes that are no longer in the log
+        (`PartitionIndex.cut_group`).
         """
         try:
             if self._overwrites_take_room:
@@ -213,8 +216,9 @@ class WalWriter:
     def reset(self, partition: int, log_start: int, *, epoch: int, append_ns: int) -> None:
         """Discard a partition's copy, damaged or not; a new copy begins, empty and undamaged, at `log_start`.
 
-        `epoch` and `append_ns` are those of the record that ended there; 0 at offset 0. Raises as `append` does, but
-        for DamagedError. The sync of earlier groups tells nothing of the new copy, as with `truncate`.
+        `epoch` and `append_ns` are those of the record that ended there; 0 at offset 0. Raises as `append`
+        does, but for DamagedError. The sync of earlier groups tells nothing of the new copy, as with
+        `truncate`.
         """
         try:
             if self._overwrites_take_room:
@@ -292,9 +296,9 @@ class WalWriter:
     def check_room(self, payload_bytes: int, *, may_wait: bool = True) -> None:
         """Raise LogFullError or LogBusyError if there is no room for new events with such a payload.
 
-        A leader asks before it judges events. It is refused earlier than `append` refuses, so that followers have room
-        for the events that a leader has taken. Without `may_wait`, this raises WouldWaitError shortly before `append`
-        would wait until the next segment is prepared.
+        A leader asks before it judges events. It is refused earlier than `append` refuses, so that followers
+        have room for the events that a leader has taken. Without `may_wait`, this raises WouldWaitError
+        shortly before `append` would wait until the next segment is prepared.
         """
         if self.buffer_bytes and self.buffer_bytes + payload_bytes > self._buffer_bytes_max:
             raise self._busy()
@@ -340,7 +344,8 @@ class WalWriter:
     def _room(self, size: int, kind: int) -> Group:
         """Return the open group after making sure that a record of `size`, and then a marker, fit behind it.
 
-        Raises LogFullError, with nothing changed, where there is no room, or the room left is kept for other records.
+        Raises LogFullError, with nothing changed, where there is no room, or the room left is kept for other
+        records.
         """
         if self._marked != len(self.partitions):
             self._marked = len(self.partitions)
@@ -387,7 +392,10 @@ class WalWriter:
         return self._segment
 
     def leave_segment(self) -> None:
-        """Have the next group begin a new segment, so that the present one can be dropped. An idle log is due a marker."""
+        """Have the next group begin a new segment, so that the present one can be dropped.
+
+        An idle log is due a marker.
+        """
         with self._lock:
             self._left_segment = self._segment
             self._marker_due = True
@@ -442,8 +450,8 @@ class WalWriter:
         """Write and sync a taken group.
 
         Raises:
-            DiskFullError: a copy-on-write disk had no room for the bytes, and nothing was synced. The log keeps the group:
-                call `take_group` again after a while.
+            DiskFullError: a copy-on-write disk had no room for the bytes, and nothing was synced. The log
+                keeps the group: call `take_group` again after a while.
             DiskError: what the disk holds is unknown; call `fail`, as on any other exception.
         """
         if self._file is None or self._file[0] != group.segment:

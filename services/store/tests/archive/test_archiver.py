@@ -166,7 +166,9 @@ async def test_a_partition_is_archived_when_it_is_due() -> None:
 
 @pytest.mark.ci
 async def test_a_busy_store_is_archived_later_and_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The archiver waits while there is room for the log, goes on where there is none, and catches up in the end."""
+    """The archiver waits while there is room for the log, goes on where there is none, and catches up in the
+    end.
+    """
     monkeypatch.setattr(slices, "SLICE_EVENTS", 400)
     segment = 64 * 1024
     world = World(2, lag_bytes_max=2 * segment)
@@ -235,7 +237,8 @@ async def test_only_folded_and_durable_events_are_archived() -> None:
 
 
 async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
-    """Archive, with slices and merges, and lose power at a change of the disk; False where there are fewer changes.
+    """Archive, with slices and merges, and lose power at a change of the disk; False where there are fewer
+    changes.
 
     What the manifest lists is whole right after that, and everything is archived once in the end.
     """
@@ -415,7 +418,9 @@ async def test_a_damaged_archive_is_made_anew_from_the_log(small: None, kind: st
 
 
 async def test_an_archive_that_the_log_cannot_replace_is_left_alone() -> None:
-    """The files stay if the archive is damaged and the log begins later, or if the archive holds more than the log."""
+    """The files stay if the archive is damaged and the log begins later, or if the archive holds more than
+    the log.
+    """
     world = World()
     world.send(12)
     await world.archiver.take_all()
@@ -594,7 +599,9 @@ async def test_the_archiver_goes_on_after_a_failure(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_closing_store_waits_for_the_archivers_thread() -> None:
-    """The thread stops after its piece of work; no manifest lists its file, and the next start removes the file."""
+    """The thread stops after its piece of work; no manifest lists its file, and the next start removes the
+    file.
+    """
     world = World()
     world.send(12)
     begun, go_on = asyncio.Event(), asyncio.Event()
@@ -693,7 +700,10 @@ async def test_archives_are_open_from_the_start() -> None:
 
 
 async def test_a_damaged_archive_keeps_the_log() -> None:
-    """The archive is made again from a whole log. Otherwise its files stay, and the log is dropped no further."""
+    """The archive is made again from a whole log.
+
+    Otherwise its files stay, and the log is dropped no further.
+    """
     world = World()
     world.send(12)
     await world.archiver.take_all()

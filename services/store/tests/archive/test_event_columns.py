@@ -90,7 +90,9 @@ def by_offset(log: Log) -> list[dict[str, Any]]:
 @settings(deadline=None, max_examples=150)
 @given(steps=STEPS)
 def test_every_accepted_event_is_in_the_file_as_it_was_given(steps: list[Any]) -> None:
-    """The events have every kind of id, value, property, verdict and time; metrics change, and are deleted and created again."""
+    """The events have every kind of id, value, property, verdict and time; metrics change, and are deleted
+    and created again.
+    """
     log = log_of(steps)
     disk = MemoryDisk()
     files = log.archived(disk)
@@ -245,7 +247,9 @@ def test_a_set_is_written_once_for_each_metric(size: int, monkeypatch: pytest.Mo
 
 
 def test_a_slice_ends_between_records() -> None:
-    """A slice ends at its bound of events, bytes or records, and has at least one record; control records are skipped."""
+    """A slice ends at its bound of events, bytes or records, and has at least one record; control records are
+    skipped.
+    """
     log = usual_log(records=6, events=10)
     start = 2  # two metrics come first
     with pytest.MonkeyPatch.context() as patch:

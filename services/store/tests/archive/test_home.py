@@ -143,7 +143,9 @@ async def events(world: World) -> list[tuple[int, int, int]]:
 
 
 async def test_final_files_go_home_and_are_read_from_there() -> None:
-    """The disk has files that aren't final, and as many cached ones as there is room for; both places have only listed files."""
+    """The disk has files that aren't final, and as many cached ones as there is room for; both places have
+    only listed files.
+    """
     world, target = World(), MemoryTarget()
     homed(world, target)
     await filled(world, 12)
@@ -208,7 +210,9 @@ def rot(target: MemoryTarget) -> None:
 
 
 async def test_objects_at_home_are_verified(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The manifest never lists a damaged object as being at home; reading an object that rots later is an error."""
+    """The manifest never lists a damaged object as being at home; reading an object that rots later is an
+    error.
+    """
     world, target = World(), MemoryTarget()
     homed(world, target)
     commit = "tallymark_runtime.object_stores.targets._MemoryWriter.commit"
@@ -257,7 +261,10 @@ async def with_final_files(world: World) -> list[manifests.ArchiveFile]:
 
 @pytest.mark.parametrize("is_dropped", [False, True])
 async def test_a_final_file_that_has_rotted_keeps_no_other_from_its_home(is_dropped: bool) -> None:
-    """A damaged file is never sent. If the log has its events, the archive is made again; otherwise a report names the file, and it stays."""
+    """A damaged file is never sent.
+
+    If the log has its events, the archive is made again; otherwise a report names the file, and it stays.
+    """
     world, target = World(), MemoryTarget()
     homed(world, target)
     first, *others = await with_final_files(world)
@@ -348,7 +355,9 @@ async def test_one_missing_object_of_another_partition_stops_nothing() -> None:
 
 
 async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk refuses while a merge is published: the keeper must not write an older manifest over the new one."""
+    """The disk refuses while a merge is published: the keeper must not write an older manifest over the new
+    one.
+    """
     world, target = World(), MemoryTarget()
     homed(world, target, 10**9)
     for _ in range(3):
@@ -419,7 +428,9 @@ def dying(patch: pytest.MonkeyPatch, of: Wrong) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(("before", "lose_all"), [(0, True), (1, True), (0, False)])
 async def test_a_crash_on_the_way_home(monkeypatch: pytest.MonkeyPatch, before: int, lose_all: bool) -> None:
-    """After a crash at any step, the home has all files that the manifest lists there, and both places have no others."""
+    """After a crash at any step, the home has all files that the manifest lists there, and both places have
+    no others.
+    """
     steps, is_over = 0, False
     while not is_over:
         world, target = World(), MemoryTarget()

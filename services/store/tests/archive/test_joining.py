@@ -1,4 +1,6 @@
-"""An archive that comes with a snapshot may begin later than the copy's own: older events are kept, or their loss is reported."""
+"""An archive that comes with a snapshot may begin later than the copy's own: older events are kept, or their
+loss is reported.
+"""
 
 from __future__ import annotations
 

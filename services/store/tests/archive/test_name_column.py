@@ -1,4 +1,6 @@
-"""The archive's column of account names: looked up when a file is written, and again when the file is replaced."""
+"""The archive's column of account names: looked up when a file is written, and again when the file is
+replaced.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,9 @@ def test_rows_have_the_names_of_their_accounts(seed: int) -> None:
 
 
 def test_names_are_looked_up_again_when_files_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A merge drops a forgotten name and finds a new one, also in files from before the first name; a cut keeps them."""
+    """A merge drops a forgotten name and finds a new one, also in files from before the first name; a cut
+    keeps them.
+    """
     monkeypatch.setattr(parquet_files, "ROW_GROUP_ROWS", 3)
     log, disk = Log(), MemoryDisk()
     log.metric(6, "m")

@@ -323,7 +323,9 @@ def test_a_view_outlives_its_files() -> None:
 
 
 def test_offsets_that_archive_and_log_lack_make_an_error() -> None:
-    """A query below the archive's start, or between archive and log, fails instead of returning a smaller total."""
+    """A query below the archive's start, or between archive and log, fails instead of returning a smaller
+    total.
+    """
     log = Log()
     log.put(make_record(1, SCHEMAS[0]))
     for n in range(8):
@@ -413,7 +415,10 @@ def test_small_row_groups_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_step_asks_for_one_file_at_home(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step reads several files. The caller fetches one file at a time, and the step after a fetch doesn't fail."""
+    """A step reads several files.
+
+    The caller fetches one file at a time, and the step after a fetch doesn't fail.
+    """
     log = random_log(4)
     log.archive(random.Random(3), log.fold.applied)
     request = StoreTotals(PARTITION, "users", 7, [(BASE + 1, BASE + 9 * DAY)])

@@ -1,4 +1,6 @@
-"""Real nodes that drop archived parts of their logs: which queries they answer afterwards, and which they refuse."""
+"""Real nodes that drop archived parts of their logs: which queries they answer afterwards, and which they
+refuse.
+"""
 
 from __future__ import annotations
 
@@ -185,7 +187,9 @@ async def test_a_full_log_is_dropped_once_nobody_needs_it(
 
 
 async def test_there_is_no_backup_of_a_log_that_no_checkpoint_reaches(cluster: Cluster) -> None:
-    """This happens while a copy's snapshot isn't published: a restored partition would lack the state below the log."""
+    """This happens while a copy's snapshot isn't published: a restored partition would lack the state below
+    the log.
+    """
     await fill(cluster, 0, 12)
     await archive(cluster)
     start = await checkpoint(cluster)
@@ -202,7 +206,10 @@ async def test_there_is_no_backup_of_a_log_that_no_checkpoint_reaches(cluster: C
 
 
 async def test_a_checkpoint_that_could_not_be_read_is_tried_again(cluster: Cluster) -> None:
-    """The partition is refused, because the log begins behind the checkpoint. The checkpoint stays, as the disk may read it yet."""
+    """The partition is refused, because the log begins behind the checkpoint.
+
+    The checkpoint stays, as the disk may read it yet.
+    """
     await fill(cluster, 0, 12)
     await archive(cluster)
     assert await checkpoint(cluster) > 0

@@ -1,4 +1,6 @@
-"""Raw events that are kept for a time only: which are dropped, how they are counted, and which queries are refused then."""
+"""Raw events that are kept for a time only: which are dropped, how they are counted, and which queries are
+refused then.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +110,9 @@ class Kept(World):
 
 
 def test_the_cutoff_moves_in_steps() -> None:
-    """It moves by days, or by eighths of a long retention time: events stay for that time, and not much longer."""
+    """It moves by days, or by eighths of a long retention time: events stay for that time, and not much
+    longer.
+    """
     assert [cutoff_ns(2, log, 10) for log in (0, 19, 20, 29, 30, 39, 40)] == [0, 0, 0, 0, 10, 10, 20]
     assert {cutoff_ns(80, log, 10) for log in range(10_000, 10_100)} == {9_200}
     for days in (1, 7, 30, 365):

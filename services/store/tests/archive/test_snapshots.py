@@ -116,7 +116,9 @@ def archived_offsets(cluster: Cluster, name: str) -> list[int]:
 
 
 def check(cluster: Cluster, name: str, sequence: int) -> None:
-    """See that a copy's archive has every accepted event below its end, and that the log begins at or below that."""
+    """See that a copy's archive has every accepted event below its end, and that the log begins at or below
+    that.
+    """
     store = cluster.nodes[name].store
     manifest = manifest_of(cluster, name)
     assert manifest.copy_id == store.replicas[0].copy_id
@@ -435,7 +437,10 @@ async def test_an_archive_that_was_not_put_in_force_is_so_by_the_next_checkpoint
 
 
 async def test_a_damaged_archive_is_not_sent(cluster: Cluster) -> None:
-    """The snapshot comes without an archive. The copy reports the gap, and adds no files to its own archive."""
+    """The snapshot comes without an archive.
+
+    The copy reports the gap, and adds no files to its own archive.
+    """
     leader, name, sequence = await behind(cluster)
     for other in cluster.nodes:
         folder = archive_folder(cluster, other)

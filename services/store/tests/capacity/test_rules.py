@@ -33,7 +33,10 @@ def use(**kinds):
     ],
 )
 def test_what_is_refused(kinds, limits, refused):
-    """Only unspillable state counts. A store that has never fitted refuses only where earlier releases refused or died."""
+    """Only unspillable state counts.
+
+    A store that has never fitted refuses only where earlier releases refused or died.
+    """
     assert refused_at(use(**kinds), limits, NOTHING) == refused
 
 
@@ -61,7 +64,10 @@ def test_each_cause_has_its_warning():
 
 
 def test_spillable_state_gives_way():
-    """It keeps an eighth of the setting. In a store that has never fitted, it gives way only to the machine's limit."""
+    """It keeps an eighth of the setting.
+
+    In a store that has never fitted, it gives way only to the machine's limit.
+    """
     assert [memory_budget.room_of(800, 800, size) for size in (0, 300, 790)] == [800, 500, 100]
     assert [memory_budget.room_of(800, limit, 1_500) for limit in (None, 4_000, 2_000)] == [800, 800, 500]
 

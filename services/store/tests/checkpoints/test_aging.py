@@ -1,4 +1,6 @@
-"""Ended months leave memory by their age, into files that never change, and retention deletes them on every replica alike."""
+"""Ended months leave memory by their age, into files that never change, and retention deletes them on every
+replica alike.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +119,10 @@ def lived(months: int) -> Years:
 
 
 def test_a_month_leaves_memory_as_a_whole_when_it_is_old() -> None:
-    """Days go 7 days after their month's end, and periods, sets and alert records 35 days. A restart holds no freed row."""
+    """Days go 7 days after their month's end, and periods, sets and alert records 35 days.
+
+    A restart holds no freed row.
+    """
     years = lived(2)
     before, alerts = years.partitions[0].digest(), years.fold.alerts.at(range(years.fold.alerts.count))
     years.age(2, 3)
@@ -192,7 +197,9 @@ def test_own_months_and_distant_times_have_keys_of_their_own() -> None:
 
 
 def unsorted_years() -> Years:
-    """Return a store with three copies of some units: in two files that mix months, and in a file of their month."""
+    """Return a store with three copies of some units: in two files that mix months, and in a file of their
+    month.
+    """
     years = Years()
     for spill in (years.spill_unsorted, years.spill_unsorted, years.spill_cells):
         for month in range(3):
@@ -259,7 +266,10 @@ def test_power_may_go_while_months_are_sorted_and_spilled() -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12))
 def test_replicas_delete_the_same_cells_whatever_they_have_spilled(seed: int) -> None:
-    """Digests agree at once, and counts when the files have followed. Late events below the floors count alike."""
+    """Digests agree at once, and counts when the files have followed.
+
+    Late events below the floors count alike.
+    """
     rng, plain, other = random.Random(seed), Years(), Years()
 
     def restart() -> None:
@@ -320,7 +330,9 @@ def test_cells_that_are_deleted_while_their_file_is_written_stay_deleted(
 
 @pytest.mark.parametrize("kept_month", [1, pytest.param(3, marks=pytest.mark.ci)])
 def test_replicas_delete_the_same_alert_records(kept_month: int) -> None:
-    """Whole files go, numbers stay, and a subscriber at a deleted position goes on with the first kept record."""
+    """Whole files go, numbers stay, and a subscriber at a deleted position goes on with the first kept
+    record.
+    """
     plain, years = lived(3), lived(3)
     years.age(6)
     count = years.fold.alerts.count

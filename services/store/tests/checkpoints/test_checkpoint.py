@@ -1,4 +1,6 @@
-"""The files of a checkpoint: after any failure the old checkpoint or the new one is whole, and no other file stays."""
+"""The files of a checkpoint: after any failure the old checkpoint or the new one is whole, and no other file
+stays.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,9 @@ def listed_ids(disk: MemoryDisk, manifest: Manifest) -> list[np.ndarray]:
 
 
 def loaded(disk: MemoryDisk) -> tuple[int, list[int]] | None:
-    """Return the offset of the newest checkpoint and the offsets of its ids; None where there is no checkpoint."""
+    """Return the offset of the newest checkpoint and the offsets of its ids; None where there is no
+    checkpoint.
+    """
     manifest = checkpoint.load_manifest(disk)
     if manifest is None:
         return None
@@ -112,7 +116,10 @@ def test_many_id_files_are_joined() -> None:
 
 
 def test_id_files_are_not_joined_where_there_is_no_room() -> None:
-    """Up to twice as many files are listed as they are, which can still be sent. With room again, they are joined."""
+    """Up to twice as many files are listed as they are, which can still be sent.
+
+    With room again, they are joined.
+    """
     disk = MemoryDisk()
     manifest = None
     for i in range(1, 2 * checkpoint.ID_FILES_MAX + 1):
@@ -145,7 +152,9 @@ def test_a_damaged_id_file_cannot_be_joined() -> None:
 
 @pytest.mark.parametrize("operation", ["create", "write", "sync", "rename", "remove", "sync_dir"])
 def test_a_failing_disk_leaves_one_whole_checkpoint(operation: str) -> None:
-    """Whichever disk call fails, the old checkpoint or the new one is whole; also after the crash that follows."""
+    """Whichever disk call fails, the old checkpoint or the new one is whole; also after the crash that
+    follows.
+    """
     for skip in range(8):
         disk = MemoryDisk()
         first = take(disk, None, 5)
@@ -163,7 +172,9 @@ def test_a_failing_disk_leaves_one_whole_checkpoint(operation: str) -> None:
 
 
 def cut_while_files_are_joined(lose_all: bool, samples: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cut the power while a checkpoint joins files and removes them: the old one or the new one is there, and readable."""
+    """Cut the power while a checkpoint joins files and removes them: the old one or the new one is there, and
+    readable.
+    """
     monkeypatch.setattr(checkpoint, "ID_FILES_MAX", 4)
 
     def work(calls: list[int]) -> None:
@@ -200,7 +211,9 @@ def test_power_may_go_at_every_step_while_files_are_joined(
 
 
 def test_a_half_written_checkpoint_does_not_harm_the_next() -> None:
-    """Its files may have the names of the next checkpoint's files, and other content, if the log's tail was lost."""
+    """Its files may have the names of the next checkpoint's files, and other content, if the log's tail was
+    lost.
+    """
     disk = MemoryDisk()
     first = take(disk, None, 5)
     manifest = Manifest(checkpoint.FORMAT_VERSION, 3, 9, 90)
@@ -301,7 +314,10 @@ def test_the_logs_start_is_kept_whole() -> None:
 
 
 def test_a_log_that_was_shortened_has_its_start_twice() -> None:
-    """Either file can be used. Once a second copy isn't needed it is removed, as it would name log files that are gone."""
+    """Either file can be used.
+
+    Once a second copy isn't needed it is removed, as it would name log files that are gone.
+    """
     disk = MemoryDisk()
     name, copy = wal_start.WAL_STARTS
     short = WalStart(bytes(16), Position(3, 64), 9, {0: PartitionIndex(0, log_start=7)})

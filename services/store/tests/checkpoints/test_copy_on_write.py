@@ -1,4 +1,6 @@
-"""A store on btrfs or ZFS, where overwriting a prepared segment takes room: on a full disk only events are refused."""
+"""A store on btrfs or ZFS, where overwriting a prepared segment takes room: on a full disk only events are
+refused.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,10 @@ def test_events_are_refused_before_a_write_fails() -> None:
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC, errno.EDQUOT])
 def test_a_group_that_finds_no_room_is_written_when_there_is_some(number: int) -> None:
-    """Another process took the room after the records were taken. But a failed sync is final, whatever its reason."""
+    """Another process took the room after the records were taken.
+
+    But a failed sync is final, whatever its reason.
+    """
     disk = MemoryDisk(is_copy_on_write=True)
     wal, _ = open_wal(disk, new_log_id=LOG_ID, config=CONFIG)
     put(wal, b"x" * 50_000)
@@ -94,7 +99,10 @@ def test_a_group_that_finds_no_room_is_written_when_there_is_some(number: int) -
 
 
 def test_the_logs_thread_waits_for_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No request is answered meanwhile, and none fails. Records that never find room are given up at the end."""
+    """No request is answered meanwhile, and none fails.
+
+    Records that never find room are given up at the end.
+    """
     monkeypatch.setattr(threads, "ROOM_RETRY_S", 0.01)
     disk = MemoryDisk(is_copy_on_write=True)
     wal, _ = open_wal(disk, new_log_id=LOG_ID, config=CONFIG)

@@ -1,4 +1,6 @@
-"""A disk that refuses once, or was left in the middle of a change: the store goes on by itself, and loses nothing."""
+"""A disk that refuses once, or was left in the middle of a change: the store goes on by itself, and loses
+nothing.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,10 @@ async def test_a_refused_checkpoint_is_tried_again_though_no_event_comes(cluster
 async def test_a_partition_whose_checkpoint_is_refused_keeps_no_others_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Records that no partition needs are dropped, which makes room on a full disk. Files of ids are merged, too."""
+    """Records that no partition needs are dropped, which makes room on a full disk.
+
+    Files of ids are merged, too.
+    """
     await fill(cluster, 0, 12)
     await archive(cluster)
     await taker(cluster).take()
@@ -138,7 +143,9 @@ async def test_the_disk_tells_which_manifest_it_has_where_publishing_failed(
 async def test_rot_that_is_found_while_ids_are_merged_does_not_outlive_the_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Memory has the ids, too, and the next checkpoint writes them anew: a start without the log finds them there."""
+    """Memory has the ids, too, and the next checkpoint writes them anew: a start without the log finds them
+    there.
+    """
     monkeypatch.setattr(id_merger, "_SMALL_IDS", 1)
     node, sequence = cluster.nodes["a"], 0
     for turn in range(6):
@@ -161,7 +168,10 @@ async def test_rot_that_is_found_while_ids_are_merged_does_not_outlive_the_log(
 async def test_a_file_of_ids_that_can_not_be_opened_stops_nothing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
-    """When the ids are to leave memory, it still has them. The next checkpoint writes them anew, and the logs are dropped."""
+    """When the ids are to leave memory, it still has them.
+
+    The next checkpoint writes them anew, and the logs are dropped.
+    """
     node, sequence = cluster.nodes["a"], 0
     monkeypatch.setattr(taker(cluster).merger, "wake", lambda: None)  # who might find it, too
     disk = cluster.disks["a"].at("checkpoints").at(folder(0))
@@ -213,7 +223,10 @@ def test_a_checkpoint_that_does_not_fit_leaves_nothing_behind() -> None:
 
 
 def test_a_segment_from_before_a_kill_is_there_after_a_power_cut() -> None:
-    """The process was killed between the segment's renaming and the folder's sync. The next process relies on the name."""
+    """The process was killed between the segment's renaming and the folder's sync.
+
+    The next process relies on the name.
+    """
     driver = Driver()
     driver.schema(0, metric(5, code="sum", agg_type=AggType.SUM), BASE)
     driver.sync()
@@ -232,7 +245,10 @@ def test_a_segment_from_before_a_kill_is_there_after_a_power_cut() -> None:
 
 
 def test_a_checkpoint_from_before_a_kill_is_there_after_a_power_cut() -> None:
-    """The process was killed before the manifest's name was synced. The log may lack the checkpoint's records by now."""
+    """The process was killed before the manifest's name was synced.
+
+    The log may lack the checkpoint's records by now.
+    """
     driver = filled()
     driver.send(3)
     written = driver.write_checkpoint(0)
@@ -248,7 +264,9 @@ def test_a_checkpoint_from_before_a_kill_is_there_after_a_power_cut() -> None:
 
 @pytest.mark.parametrize("error", [DiskFullError("write", "state", errno.ENOSPC), ValueError("a defect")])
 async def test_a_checkpoint_that_always_fails_holds_up_no_others(cluster: Cluster, error: Exception) -> None:
-    """The other partition has its checkpoint, even where the failing one is due at once, as its files have rotted."""
+    """The other partition has its checkpoint, even where the failing one is due at once, as its files have
+    rotted.
+    """
     node = cluster.nodes["a"]
     await fill(cluster, 0, 1)
     await cluster.append_anywhere([event(1, "sum", value=1, time=TIME)], (2, 0), partition=1)
@@ -302,7 +320,10 @@ async def test_a_merge_of_ids_that_does_not_fit_leaves_nothing_behind(
 async def test_a_bad_sector_in_a_file_of_ids_is_left_behind(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Memory has the ids. So the next checkpoint lists a new file instead of this one, which no start could read."""
+    """Memory has the ids.
+
+    So the next checkpoint lists a new file instead of this one, which no start could read.
+    """
     node = await with_small_id_files(cluster, monkeypatch)
     name = node.manifests[0].id_files[1][0]
     cluster.disks["a"].fail_next("read", name=name)
@@ -354,7 +375,10 @@ async def test_files_of_a_manifest_that_may_be_published_stay(
 async def test_an_archive_outlives_a_read_that_fails_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The path to the disk may have been away for a moment. Only a file that can't be read twice is damaged."""
+    """The path to the disk may have been away for a moment.
+
+    Only a file that can't be read twice is damaged.
+    """
     monkeypatch.setattr(
         merge_policy, "next_merge", lambda files, gaps: (0, len(files)) if len(files) > 2 else None
     )

@@ -90,7 +90,9 @@ def index_of(n: int) -> DedupIndex:
 
 
 def test_the_oldest_ids_leave_memory_first() -> None:
-    """Each partition gives up its part, until ids take four fifths of the budget; within the budget all ids stay."""
+    """Each partition gives up its part, until ids take four fifths of the budget; within the budget all ids
+    stay.
+    """
     a, b = index_of(100_000), index_of(50_000)
     total = a.memory_bytes + b.memory_bytes
     files = [(20_000 * i, 20_000) for i in range(1, 6)]
@@ -257,7 +259,10 @@ async def check_repeats(cluster: Cluster, sequences: range, producer: int) -> No
 
 @pytest.mark.ci
 async def test_files_are_merged_beside_checkpoints(cluster: Cluster) -> None:
-    """The store merges by itself. Memory has next to no ids, and all repeats are found, also after a restart."""
+    """The store merges by itself.
+
+    Memory has next to no ids, and all repeats are found, also after a restart.
+    """
     await cluster.start()
     await checkpointed(cluster, range(24))
     node = cluster.nodes["a"]
@@ -380,7 +385,10 @@ async def test_a_checkpoint_during_a_merge_leaves_its_file(cluster: Cluster) -> 
 
 
 async def test_a_backup_that_begins_while_files_are_exchanged(cluster: Cluster) -> None:
-    """The disk has the new manifest already. The backup gets the files of the old one, and none of them is missing."""
+    """The disk has the new manifest already.
+
+    The backup gets the files of the old one, and none of them is missing.
+    """
     await cluster.start()
     node = cluster.nodes["a"]
     assert node.checkpointer is not None

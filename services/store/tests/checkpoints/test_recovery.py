@@ -23,7 +23,9 @@ SECOND = 10**9
 
 
 def filled(*, checkpoints: bool = True, partitions: int = 2) -> Driver:
-    """Return a store with ids, repeats and a schema in each partition, and records before and after a checkpoint."""
+    """Return a store with ids, repeats and a schema in each partition, and records before and after a
+    checkpoint.
+    """
     driver = Driver(partition_count=partitions)
     for number in range(partitions):
         driver.schema(number, SUM, BASE)
@@ -124,7 +126,10 @@ def test_a_manifest_that_cannot_be_read_once_does_not_end_a_start() -> None:
 
 
 def test_a_start_takes_the_newest_ids_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Older ids are looked up in the checkpoint's files, whether or not memory has a bound. None is forgotten."""
+    """Older ids are looked up in the checkpoint's files, whether or not memory has a bound.
+
+    None is forgotten.
+    """
     driver = filled()
     before = state(driver)
     monkeypatch.setattr(recovery, "START_ID_BYTES", 0)
@@ -174,7 +179,10 @@ def test_partitions_are_recovered_side_by_side(tmp_path: Path) -> None:
 
 
 def test_a_checkpoint_of_another_version_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log is folded again. The checkpoint stays for the version that can read it, until there is a new one."""
+    """The log is folded again.
+
+    The checkpoint stays for the version that can read it, until there is a new one.
+    """
     driver = filled()
     before, names = state(driver), driver.checkpoints(0).list()
     with monkeypatch.context() as other:

@@ -1,4 +1,6 @@
-"""Spilling in a store: memory stays within its budget, and files and checkpoint fit together whatever ends a process."""
+"""Spilling in a store: memory stays within its budget, and files and checkpoint fit together whatever ends a
+process.
+"""
 
 from __future__ import annotations
 
@@ -139,7 +141,10 @@ def filled() -> Spilled:
 
 
 def test_a_restart_maps_the_files() -> None:
-    """A checkpoint has the cells of memory and of its files. Cells that spill later are forgotten, and folded again."""
+    """A checkpoint has the cells of memory and of its files.
+
+    Cells that spill later are forgotten, and folded again.
+    """
     driver = filled()
     fold = driver.partitions[0].fold
     assert fold.state.spilled_cell_count > 60
@@ -166,7 +171,9 @@ def test_a_restart_maps_the_files() -> None:
 
 @pytest.mark.parametrize("is_switched", [False, True])
 def test_a_state_that_replaces_a_rotten_one_does_not_stand_in_for_it(is_switched: bool) -> None:
-    """The new state file is of the same offset, but goes with more files of cells, which the old manifest doesn't list."""
+    """The new state file is of the same offset, but goes with more files of cells, which the old manifest
+    doesn't list.
+    """
     driver = filled()
     before, disk = driver.manifests[0], driver.disk.at("checkpoints").at(folder(0))
     expected = driver.partitions[0].digest()
@@ -187,7 +194,10 @@ def test_a_state_that_replaces_a_rotten_one_does_not_stand_in_for_it(is_switched
 
 
 def cut_while_spilling(lose_all: bool, samples: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cut the power while cells spill. FOLD-1: each start comes to the state that the log says, and goes on spilling."""
+    """Cut the power while cells spill.
+
+    FOLD-1: each start comes to the state that the log says, and goes on spilling.
+    """
     monkeypatch.setattr(spilled_files, "MERGED_FILES", 3)
 
     def work(calls: list[int]) -> None:
@@ -307,7 +317,9 @@ def used(driver: Spilled) -> int:
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 def test_a_start_removes_unlisted_files(has_checkpoint: bool) -> None:
-    """Files that the last checkpoint doesn't list don't stay, as where the disk was too full for a checkpoint."""
+    """Files that the last checkpoint doesn't list don't stay, as where the disk was too full for a
+    checkpoint.
+    """
     driver = filled()
     driver.send(3)
     driver.sync()
@@ -346,7 +358,10 @@ def test_a_damaged_file_only_costs_time_where_the_log_is_whole(at: int) -> None:
 
 
 def test_a_damaged_filter_hides_no_cell() -> None:
-    """A start doesn't read the filter. The damage is found when the file is checked, or before its filter is used."""
+    """A start doesn't read the filter.
+
+    The damage is found when the file is checked, or before its filter is used.
+    """
     driver = filled()
     driver.send(3)
     driver.sync()
@@ -363,7 +378,10 @@ def test_a_damaged_filter_hides_no_cell() -> None:
 
 
 def test_cells_leave_memory_until_they_fit_their_budget() -> None:
-    """Within the budget no cell spills. Above it, cells go until they take about 80 % of it, and open sets stay."""
+    """Within the budget no cell spills.
+
+    Above it, cells go until they take about 80 % of it, and open sets stay.
+    """
     driver = Spilled()
     for record in SCHEMAS:
         driver.schema(0, record, BASE)
@@ -389,7 +407,10 @@ def test_cells_leave_memory_until_they_fit_their_budget() -> None:
 
 
 def test_a_set_that_cannot_spill_is_not_tried_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An open set larger than the budget stays. It is tried again when there is more to spill, or after a while."""
+    """An open set larger than the budget stays.
+
+    It is tried again when there is more to spill, or after a while.
+    """
     driver = Spilled()
     for record in SCHEMAS:
         driver.schema(0, record, BASE)
@@ -435,7 +456,9 @@ def test_files_of_a_discarded_copy_are_not_used(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("kind", ["cells-", "alerts-"])
 def test_a_copy_that_begins_anew_has_no_damage(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file that is being written goes with the old copy, and neither copy is refused because the file is missing."""
+    """The file that is being written goes with the old copy, and neither copy is refused because the file is
+    missing.
+    """
     driver = filled()
     driver.send(3)
     driver.sync()
@@ -596,7 +619,9 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
 
 
 async def test_rot_is_neither_sent_nor_backed_up(cluster: Cluster) -> None:
-    """A leader checks the files before it offers them or backs them up, and is refused if it reads from a rotten one."""
+    """A leader checks the files before it offers them or backs them up, and is refused if it reads from a
+    rotten one.
+    """
     await cluster.start()
     await fill(cluster, 0, batches=3)
     await settled(cluster)
@@ -635,7 +660,10 @@ def rot(cluster: Cluster) -> None:
 async def test_an_only_copy_counts_rotten_totals_again(
     alone: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It folds its log while it serves. Reads meanwhile get a retriable error, and new events are counted, too."""
+    """It folds its log while it serves.
+
+    Reads meanwhile get a retriable error, and new events are counted, too.
+    """
     store = alone.nodes["a"].store
     partition = store.partitions[0]
     assert partition.fold.state.spilled.files
@@ -685,7 +713,10 @@ async def test_the_error_names_the_rotten_file_when_a_read_folds_the_next_record
 
 
 def test_the_setting_is_a_budget() -> None:
-    """Half of the setting is for cells. By default there is no bound, and 0 stands for half of the machine's memory."""
+    """Half of the setting is for cells.
+
+    By default there is no bound, and 0 stands for half of the machine's memory.
+    """
     assert cells_of(-1) is None
     assert cells_of(1_000) == 500
     assert (cells_of(0) or 0) > 10_000_000
@@ -736,7 +767,10 @@ async def test_a_cluster_spills_and_agrees(cluster: Cluster) -> None:
 
 
 async def counted_again(cluster: Cluster, *, waits: bool = True) -> Checkpointer:
-    """Have totals counted again that have rotted since their checkpoint. From now on the log is dropped where it may be."""
+    """Have totals counted again that have rotted since their checkpoint.
+
+    From now on the log is dropped where it may be.
+    """
     node = cluster.nodes["a"]
     assert node.checkpointer is not None
     partition, fold = node.store.partitions[0], node.store.partitions[0].fold

@@ -1,4 +1,6 @@
-"""Which partition's checkpoint is due: a start never has much to fold, and checkpoints write no more than they must."""
+"""Which partition's checkpoint is due: a start never has much to fold, and checkpoints write no more than
+they must.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +77,10 @@ MINUTE = HOUR // 60
 def test_a_log_of_a_tenth_of_the_state_brings_a_turn(
     waited_ns: int, log_bytes: int, interval_ns: int, is_due: bool
 ) -> None:
-    """The state of all partitions counts. Such turns are a minute apart, or more where the interval is long."""
+    """The state of all partitions counts.
+
+    Such turns are a minute apart, or more where the interval is long.
+    """
     standings = {0: Standing(1, waited_ns, 10, log_bytes, 4_000), 1: Standing(0, waited_ns, 10, 0, 6_000)}
     assert due(standings, interval_ns=interval_ns, events_max=100) == ([0] if is_due else [])
 

@@ -89,7 +89,9 @@ async def test_a_loan_has_the_events_that_an_async_receipt_was_ahead_of() -> Non
 
 @pytest.mark.ci
 async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Merged files of the archive, files of older checkpoints, and the log until it was read: all stay on the disk."""
+    """Merged files of the archive, files of older checkpoints, and the log until it was read: all stay on the
+    disk.
+    """
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     await fill(cluster, 0, 2)
     plan = await lend(cluster, "token")
@@ -129,7 +131,10 @@ async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.Monke
 async def test_a_loan_that_begins_while_files_are_merged(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The files that the archive's old manifest lists are about to be removed. The loan gets those of the new manifest."""
+    """The files that the archive's old manifest lists are about to be removed.
+
+    The loan gets those of the new manifest.
+    """
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     publish = manifests.publish
     loop = asyncio.get_running_loop()
@@ -155,7 +160,10 @@ async def test_a_loan_that_begins_while_files_are_merged(
 
 
 async def test_a_token_names_one_loan(cluster: Cluster) -> None:
-    """Nobody gets the loan of another reader, such as a snapshot's. A loan that has ended isn't begun anew."""
+    """Nobody gets the loan of another reader, such as a snapshot's.
+
+    A loan that has ended isn't begun anew.
+    """
     await fill(cluster, 0, 1)
     node = cluster.nodes["a"]
     loans = node.backups._loans

@@ -1,4 +1,7 @@
-"""Copies that leaders have removed: a copy is discarded once nobody counts on it, and never before. Leader keys, too."""
+"""Copies that leaders have removed: a copy is discarded once nobody counts on it, and never before.
+
+Leader keys, too.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,9 @@ async def mark(cluster: Cluster, name: str, copy: ReplicaRecord) -> None:
 
 
 async def removed_while_down(cluster: Cluster) -> tuple[str, list[str], str]:
-    """Remove and mark a follower's copy while its node is down; return the node, the others, and the copy's id."""
+    """Remove and mark a follower's copy while its node is down; return the node, the others, and the copy's
+    id.
+    """
     leader = await cluster.wait_leader()
     leaving = next(name for name in "abc" if name != leader)
     staying = [name for name in "abc" if name != leaving]
@@ -169,7 +174,10 @@ async def test_a_mark_from_before_the_wish_is_taken_back(cluster: Cluster) -> No
 async def test_a_copy_sends_nothing_while_its_removal_is_confirmed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From the check to the end the copy acknowledges nothing. Where the mark doesn't stand, it goes on as before."""
+    """From the check to the end the copy acknowledges nothing.
+
+    Where the mark doesn't stand, it goes on as before.
+    """
     leader = await cluster.wait_leader()
     name = next(name for name in "abc" if name != leader)
     replica = cluster.nodes[name].store.replicas[0]
@@ -318,7 +326,10 @@ async def test_a_failed_creation_is_always_answered(
 async def test_news_reach_a_copy_whose_log_cannot_be_emptied_yet(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A discarded copy waits for room. The coordinator tells some news only once, and they must not be lost meanwhile."""
+    """A discarded copy waits for room.
+
+    The coordinator tells some news only once, and they must not be lost meanwhile.
+    """
     leader = await cluster.wait_leader()
     name = next(name for name in "abc" if name != leader)
     node = cluster.nodes[name]
@@ -343,7 +354,9 @@ async def test_news_reach_a_copy_whose_log_cannot_be_emptied_yet(
 
 
 async def test_syncs_from_before_a_removal_say_nothing_of_the_next_copy(cluster: Cluster) -> None:
-    """A group of records was taken before the log was emptied, and is synced after the next copy has written as many."""
+    """A group of records was taken before the log was emptied, and is synced after the next copy has written
+    as many.
+    """
     await cluster.start("d")
     node = cluster.nodes["d"]
     store = node.store

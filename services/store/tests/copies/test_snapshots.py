@@ -135,7 +135,9 @@ async def test_a_snapshot_that_could_not_be_prepared_keeps_no_log(
 
 
 async def test_a_discarded_copy_does_not_keep_the_log_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the log is full of the copy's records, it has no room for the record that says that they are gone."""
+    """Where the log is full of the copy's records, it has no room for the record that says that they are
+    gone.
+    """
     monkeypatch.setattr(log_recycler, "DROP_NS", 0)
     cluster = Cluster(partition_count=2, recycle=True, wal=WalConfig(segment_bytes=8_192))
     try:
@@ -171,7 +173,9 @@ def first_segment(wal: Wal) -> int:
 
 
 async def test_a_member_that_was_away_gets_a_snapshot(cluster: Cluster) -> None:
-    """The snapshot replaces the copy's state under the same copy id, and brings all remembered ids and chunks."""
+    """The snapshot replaces the copy's state under the same copy id, and brings all remembered ids and
+    chunks.
+    """
     await cluster.start()
     first = await cluster.append_anywhere(mixed(), (9, 0))
     leader, name, sequence = await behind(cluster)
@@ -385,7 +389,10 @@ async def test_a_snapshot_that_is_lost_in_between_damages_the_copy(
 
 
 async def test_a_checkpoint_is_needed_where_the_log_does_not_begin(cluster: Cluster) -> None:
-    """With a whole log, the loss of a checkpoint only costs time. Without one, the copy counts for nothing."""
+    """With a whole log, the loss of a checkpoint only costs time.
+
+    Without one, the copy counts for nothing.
+    """
     await cluster.start()
     await fill(cluster, 0, batches=12)
     await settled(cluster)
@@ -843,7 +850,10 @@ async def test_snapshots_that_come_in_together_have_to_fit_together() -> None:
 
 
 def test_a_snapshot_is_waited_for_while_it_is_offered() -> None:
-    """The next piece may have to come from the archive's home first. An offer of other bytes doesn't prolong the wait."""
+    """The next piece may have to come from the archive's home first.
+
+    An offer of other bytes doesn't prolong the wait.
+    """
     transfer, now = transfer_of(offer(archive=(100, 1)), PIECE_BYTES), 0
     for _ in range(6):
         now += ReplicaConfig().lease_ns

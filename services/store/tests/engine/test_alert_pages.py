@@ -27,7 +27,10 @@ END = 2**63 - 1
 
 
 def filled(rng: random.Random) -> tuple[Fold, list[AlertRecord]]:
-    """Return a fold with alert records of several accounts and metrics. One metric was deleted and created again."""
+    """Return a fold with alert records of several accounts and metrics.
+
+    One metric was deleted and created again.
+    """
     fold = Fold(0)
     each = [AlertThreshold(code="each", value=1, recurring=True)]
     uid = offset = 0

@@ -126,7 +126,10 @@ async def test_records_behind_a_restore_are_answered_from_their_own_start_on() -
 
 
 async def test_a_waiting_call_is_told_that_positions_are_left_out() -> None:
-    """The answer comes before there is a record. Callers of an earlier version don't get it: they couldn't read it."""
+    """The answer comes before there is a record.
+
+    Callers of an earlier version don't get it: they couldn't read it.
+    """
     world = World(p0=5)
     before = world.ask(p0=5)
     held = asyncio.ensure_future(world.tail.answer(StoreTail({0: 5}, 100, LONG_MS, skips=True)))

@@ -1,4 +1,6 @@
-"""A thread loads spilled cells before the fold or a read needs them, and it loads all the blocks that they need."""
+"""A thread loads spilled cells before the fold or a read needs them, and it loads all the blocks that they
+need.
+"""
 
 from __future__ import annotations
 
@@ -191,7 +193,10 @@ def test_an_erasure_reads_files_only_in_the_scan_that_it_hands_out(is_damaged: b
 async def test_appends_and_checkpoints_go_on_while_threads_scan_for_an_erasure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A digest has taken its turn, and waits for the erasure. All replicas end as a recount of their logs does."""
+    """A digest has taken its turn, and waits for the erasure.
+
+    All replicas end as a recount of their logs does.
+    """
     may_go_on, kept_combos = threading.Event(), erased_values._kept_combos
 
     def slowly(*args: Any) -> Any:

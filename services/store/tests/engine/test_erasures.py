@@ -61,7 +61,9 @@ async def wait_clean(cluster: Cluster, *names: str) -> None:
 
 
 async def test_a_store_that_was_away_catches_up(cluster: Cluster) -> None:
-    """The others drop their logs meanwhile, so it gets a snapshot, with the archive that the erasure has turned on."""
+    """The others drop their logs meanwhile, so it gets a snapshot, with the archive that the erasure has
+    turned on.
+    """
     await cluster.start("a", "b", "c")
     leader = await cluster.wait_leader()
     await cluster.append(leader, events(0), (1, 0))
@@ -96,7 +98,9 @@ async def test_a_store_without_a_copy_purges_what_its_former_copy_left(cluster: 
 
 @pytest.mark.ci
 async def test_a_copy_that_begins_anew_gets_nothing_back(cluster: Cluster) -> None:
-    """A store that has lost its disk gets the erasure with a snapshot, and refuses the account's events as the others do."""
+    """A store that has lost its disk gets the erasure with a snapshot, and refuses the account's events as
+    the others do.
+    """
     await cluster.start("a", "b", "c")
     leader = await cluster.wait_leader()
     await cluster.append(leader, events(0), (1, 0))
@@ -112,7 +116,9 @@ async def test_a_copy_that_begins_anew_gets_nothing_back(cluster: Cluster) -> No
 
 
 async def test_a_repeated_chunk_is_answered_as_at_first_and_not_logged_again(cluster: Cluster) -> None:
-    """The repeat comes after the erasure, in one payload with a new chunk, whose event of the account is refused."""
+    """The repeat comes after the erasure, in one payload with a new chunk, whose event of the account is
+    refused.
+    """
     await cluster.start("a", "b", "c")
     leader, now = await cluster.wait_leader(), cluster.clock.now_ns()
     first = cluster.send_payload(leader, payload_of(events(0), [(1, 0, now, 2, 77)]))

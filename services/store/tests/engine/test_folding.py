@@ -157,7 +157,9 @@ async def test_a_slice_goes_around(monkeypatch):
 
 
 async def test_other_records_go_on_gathering():
-    """Folding awaited records leaves the records of other partitions to gather, and their own slices are short, too."""
+    """Folding awaited records leaves the records of other partitions to gather, and their own slices are
+    short, too.
+    """
     clock, order = Clock(), []
     partitions = [Pieces(name, clock, order) for name in "abc"]
     made = folding_of(partitions, clock, awaited="b")
@@ -198,7 +200,9 @@ async def test_committed_records_are_folded_in_the_end():
 
 
 async def test_one_partition_can_be_asked_for():
-    """Its records are folded with the awaited ones until none is left, even if no caller waits for them any more."""
+    """Its records are folded with the awaited ones until none is left, even if no caller waits for them any
+    more.
+    """
     clock, order = Clock(), []
     partitions = [Pieces(name, clock, order) for name in "ab"]
     made = folding_of(partitions, clock)
@@ -261,7 +265,10 @@ async def test_the_ledgers_saved_rows_count_towards_the_backlog():
 
 @pytest.mark.parametrize(("records", "folded"), [(3, 3), (20, 14), (1_000, 46)])
 async def test_a_slice_keeps_pace_with_a_flood_of_appends(records, folded):
-    """A slice has time for three records. It goes on until few events are owed, and makes up for a limited number."""
+    """A slice has time for three records.
+
+    It goes on until few events are owed, and makes up for a limited number.
+    """
     clock, order = Clock(), []
     partition = Pieces("a", clock, order, left=records)
     partition.applied = 0

@@ -43,7 +43,9 @@ def test_positions_leave_out_the_lost_part_of_a_history() -> None:
 
 
 def test_a_history_of_a_moment_is_left_behind_as_well() -> None:
-    """A server that starts twice within a second gives the second alerts other positions than the lost first ones."""
+    """A server that starts twice within a second gives the second alerts other positions than the lost first
+    ones.
+    """
     lost, found = AlertPositions(), AlertPositions()
     lost.begin(1, 50 * S, 3)
     found.begin(2, 50 * S + S // 100, 3)
@@ -176,7 +178,9 @@ def test_a_raised_epoch_base_begins_a_history_once() -> None:
 
 @pytest.mark.parametrize("content", [b"", b'{"ends":{"0":%d,"1":0}}' % BASE])
 def test_a_put_back_directory_has_one_history_whatever_crashes(content: bytes) -> None:
-    """All partitions get one, empty partitions too; the log's end is that of the restore, not of a later start."""
+    """All partitions get one, empty partitions too; the log's end is that of the restore, not of a later
+    start.
+    """
     world = World()
     world.disk.create(histories.NAME).write_sync(0, [content])
     found = world.start(is_host=True)

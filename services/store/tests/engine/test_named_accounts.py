@@ -1,4 +1,6 @@
-"""NAME-1 in a cluster: one name has one number and one number one name, whoever leads, and whenever a leader dies."""
+"""NAME-1 in a cluster: one name has one number and one number one name, whoever leads, and whenever a leader
+dies.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ async def numbers(cluster: Cluster, *names: str, registers: bool = True) -> Name
 
 @pytest.mark.ci
 async def test_a_name_has_one_number_whenever_its_leader_dies(cluster: Cluster) -> None:
-    """Callers register the same names at once, through leaders that are killed between the record and the answer."""
+    """Callers register the same names at once, through leaders that are killed between the record and the
+    answer.
+    """
     await cluster.start()
     rng = random.Random(3)
     names = [f"account-{i}" for i in range(60)]
@@ -100,7 +104,9 @@ async def test_names_wait_until_every_store_knows_them(cluster: Cluster) -> None
 
 
 async def test_names_are_bounded() -> None:
-    """Beyond the bound new names are refused, one by one; known ones go on, and nothing is taken for another account."""
+    """Beyond the bound new names are refused, one by one; known ones go on, and nothing is taken for another
+    account.
+    """
     cluster = Cluster(("a",), replication_factor=1, account_names_max=2)
     await cluster.create()
     try:
@@ -110,7 +116,8 @@ async def test_names_are_bounded() -> None:
         assert found.numbers[1] == found.numbers[3]
         again = await numbers(cluster, "b", "c", registers=False)
         assert (again.numbers[0], again.unregistered) == (found.numbers[1], [1])
-        # The number of an account with a name is refused in text, and another high number is an account without a name.
+        # The number of an account with a name is refused in text, and another high number is an account
+        # without a name.
         texts = [str(found.numbers[0]), str(2**64 - 1)]
         assert (await numbers(cluster, *texts)).refused == {0: int(Reason.INVALID_ACCOUNT)}
     finally:

@@ -128,7 +128,9 @@ async def test_events_survive_a_kill_of_all_stores(cluster: Cluster) -> None:
 
 
 async def test_a_wiped_store_begins_anew(cluster: Cluster) -> None:
-    """Its copy doesn't count until a leader has it begin anew; then it becomes a member under another copy id."""
+    """Its copy doesn't count until a leader has it begin anew; then it becomes a member under another copy
+    id.
+    """
     await cluster.start()
     leader = await cluster.wait_leader()
     await cluster.append(leader, ids(10), (1, 0))
@@ -217,7 +219,9 @@ async def test_stale_reads_are_answered_by_every_copy(cluster: Cluster) -> None:
 async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It counts all committed events; a copy that isn't surely the leader says so; other reads are left to `call`."""
+    """It counts all committed events; a copy that isn't surely the leader says so; other reads are left to
+    `call`.
+    """
     monkeypatch.setattr(fold_scheduler, "FOLD_DELAY_S", 3_600.0)  # only reads fold records
     monkeypatch.setattr(fold_scheduler, "FOLLOWED_COMMITS", 0)
     await cluster.start()
@@ -378,7 +382,9 @@ async def test_a_lost_log_is_never_taken_for_an_empty_one(cluster: Cluster) -> N
 
 
 async def test_checkpoints_are_taken_of_every_copy(cluster: Cluster) -> None:
-    """Leaders and followers take them, and folding the records behind them after a restart gives the same state."""
+    """Leaders and followers take them, and folding the records behind them after a restart gives the same
+    state.
+    """
     await cluster.start()
     leader = await cluster.wait_leader()
     for i in range(3):
@@ -667,7 +673,10 @@ async def test_a_damaged_only_copy_reports_it_though_others_are_wanted() -> None
 
 
 async def test_a_damaged_only_copy_has_a_leader_key_again_after_a_lost_lease() -> None:
-    """Gateways find the copy by the key and report the damage. The first try for the key still uses the lost lease."""
+    """Gateways find the copy by the key and report the damage.
+
+    The first try for the key still uses the lost lease.
+    """
     cluster = Cluster(("a",), replication_factor=1)
     await cluster.create()
     try:

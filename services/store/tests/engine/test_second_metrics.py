@@ -1,4 +1,6 @@
-"""Events that count for a second metric: both metrics have the same events, on every copy, whatever the leader meets."""
+"""Events that count for a second metric: both metrics have the same events, on every copy, whatever the
+leader meets.
+"""
 
 from __future__ import annotations
 

@@ -43,7 +43,10 @@ def test_forgetting_keeps_due_marks_and_distrusts_earlier_reads() -> None:
 def test_an_adjustment_that_was_computed_before_a_change_is_reviewed_again(
     marked, read_at, stays_due
 ) -> None:
-    """A change at offset 10 takes an earlier one back. A review after it finds no difference, and clears the mark."""
+    """A change at offset 10 takes an earlier one back.
+
+    A review after it finds no difference, and clears the mark.
+    """
     fold = Fold(0)
     fold.put_rules(RaiseVersion(VERSION), 0, 0)
     fold.bills.marks.mark(marked, LATE, 10)

@@ -63,7 +63,8 @@ def changed(record: MetricRecord, zone: ZoneTable, append_ns: int) -> MetricReco
     return msgspec.structs.replace(update_zone(record, zone), zone_from_ns=from_ns)
 
 
-# --- at a store ----------------------------------------------------------------------------------------------
+# --- at a store
+# ----------------------------------------------------------------------------------------------
 
 
 class Store(Cluster):
@@ -135,7 +136,10 @@ async def test_new_time_zone_data_reaches_existing_metrics(
 async def test_new_clock_changes_wait_for_version_2_of_the_rules(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A store of an earlier release may have a copy. All copies use the old clock changes until the rules change."""
+    """A store of an earlier release may have a copy.
+
+    All copies use the old clock changes until the rules change.
+    """
     monkeypatch.setattr(ZoneKeeper, "check", do_nothing)
     store = Store()
     record = of_vancouver(0, "sum", agg_type=AggType.SUM)
@@ -157,7 +161,8 @@ async def test_new_clock_changes_wait_for_version_2_of_the_rules(
         await store.close()
 
 
-# --- totals --------------------------------------------------------------------------------------------------
+# --- totals
+# --------------------------------------------------------------------------------------------------
 
 
 def random_zone(rng: random.Random, name: str, around_ns: int) -> ZoneTable:
@@ -192,7 +197,10 @@ def of_any_period(rng: random.Random, uid: int, agg_type: AggType, zone: ZoneTab
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_totals_equal_a_recount_after_any_clock_changes(seed: int) -> None:
-    """The zone changes several times, also for the past. Events have all times, and the store restarts in between."""
+    """The zone changes several times, also for the past.
+
+    Events have all times, and the store restarts in between.
+    """
     rng = random.Random(seed)
     log = Log()
     now_ns = BASE - DAY + rng.randrange(24) * HOUR
@@ -248,7 +256,10 @@ def total(log: Log, code: str, account: int, period: Period, upto: int = TIME_EN
 
 
 def check_alerts(log: Log) -> None:
-    """Check each alert's total for the bounds that it names, up to its event. Each multiple is reached once."""
+    """Check each alert's total for the bounds that it names, up to its event.
+
+    Each multiple is reached once.
+    """
     alerts = alerts_of(log.fold, 0, limit=10_000)
     assert alerts
     reached: dict[Any, int] = {}
@@ -302,7 +313,10 @@ def test_partitions_share_their_boundaries_while_these_are_equal() -> None:
 
 
 def test_a_month_with_a_moved_start_keeps_its_crossed_thresholds() -> None:
-    """The month's cell has the old start. Its total is counted from events, and the thresholds come from the cell."""
+    """The month's cell has the old start.
+
+    Its total is counted from events, and the thresholds come from the cell.
+    """
     log = Log()
     record = of_vancouver(1, "sum", agg_type=AggType.SUM, thresholds=[AlertThreshold(code="t", value=50)])
     log.put(record)
@@ -364,7 +378,8 @@ async def test_verify_accepts_cells_from_before_and_after_clock_changes() -> Non
         assert report.findings == []
 
 
-# --- boundaries ----------------------------------------------------------------------------------------------
+# --- boundaries
+# ----------------------------------------------------------------------------------------------
 
 
 def starts(*days: float) -> np.ndarray[Any, np.dtype[np.int64]]:
@@ -406,7 +421,9 @@ def test_a_period_keeps_its_boundary_once_events_may_lie_behind_it(
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12))
 def test_loads_count_by_the_clocks_of_their_metric(seed: int) -> None:
-    """A load begins after some of the zone's changes, so that its cells have other boundaries than those of the metric."""
+    """A load begins after some of the zone's changes, so that its cells have other boundaries than those of
+    the metric.
+    """
     rng = random.Random(seed)
     log = Log()
     now_ns = BASE - DAY + rng.randrange(24) * HOUR
@@ -476,7 +493,10 @@ def test_loads_count_by_the_clocks_of_their_metric(seed: int) -> None:
 
 @pytest.mark.ci
 def test_a_full_day_of_a_metric_leaves_the_days_of_its_loads_alone() -> None:
-    """The day is counted from raw events where it has no room for all values. Days of a load begin an hour later."""
+    """The day is counted from raw events where it has no room for all values.
+
+    Days of a load begin an hour later.
+    """
     log = Log()
     zones = [ZoneTable("America/Vancouver", [], [-hours * 3_600]) for hours in (8, 9)]
     schema = MetricSchema(

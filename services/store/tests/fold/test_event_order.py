@@ -136,7 +136,9 @@ def test_the_last_operation_counts_despite_fast_hosts(seed: int) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_cells_log_and_archive_agree_on_the_latest_event(seed: int) -> None:
-    """The answers cover whole periods, days, other ranges, filters and rankings, and `verify` finds no difference."""
+    """The answers cover whole periods, days, other ranges, filters and rankings, and `verify` finds no
+    difference.
+    """
     rng = random.Random(seed)
     log, _, _ = busy_log(rng)
 

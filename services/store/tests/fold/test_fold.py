@@ -184,8 +184,8 @@ def split(log: list[tuple[Any, ...]], rng: random.Random) -> list[tuple[Any, ...
 def run(fold: Fold, log: list[tuple[Any, ...]], *, plain: bool = False) -> Fold:
     """Apply a log.
 
-    Its records are ("schema", offset, record), ("rules", offset, change, append_ns) and ("batch", offset, events, verdicts,
-    append_ns).
+    Its records are ("schema", offset, record), ("rules", offset, change, append_ns) and ("batch", offset,
+    events, verdicts, append_ns).
     """
     for entry in log:
         if entry[0] == "schema":

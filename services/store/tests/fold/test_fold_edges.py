@@ -1,4 +1,6 @@
-"""Edges of the fold: too many combinations, extreme thresholds, schema changes, full indexes, damaged snapshots."""
+"""Edges of the fold: too many combinations, extreme thresholds, schema changes, full indexes, damaged
+snapshots.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +106,9 @@ def test_an_event_that_passes_many_multiples_raises_one_alert() -> None:
 
 
 def test_thresholds_and_totals_beyond_64_bits_are_exact() -> None:
-    """The total passes many multiples of 2^62 and of more than 64 bits, and stays below the largest threshold."""
+    """The total passes many multiples of 2^62 and of more than 64 bits, and stays below the largest
+    threshold.
+    """
     schema = MetricSchema(
         code="m",
         agg_type=AggType.SUM,
@@ -532,7 +536,9 @@ def test_declared_values_of_one_shard_find_room() -> None:
 
 
 def test_the_hash_seed_decides_the_shard() -> None:
-    """Keys that share a shard under one seed are spread evenly under another, so that callers can't fill a shard."""
+    """Keys that share a shard under one seed are spread evenly under another, so that callers can't fill a
+    shard.
+    """
     values = values_hashed_to_shard(1, 300)
     schema = MetricSchema(code="m", agg_type=AggType.COUNT, filters=[DimensionFilter(key="k")])
     fold = run(

@@ -86,7 +86,10 @@ def tell_less(cluster: Cluster, name: str) -> None:
 
 
 async def test_newer_rules_wait_until_every_store_knows_them() -> None:
-    """During an upgrade one store runs the earlier release. The rules of the log change once, after its upgrade."""
+    """During an upgrade one store runs the earlier release.
+
+    The rules of the log change once, after its upgrade.
+    """
     cluster = Cluster()
     await cluster.create()
     older = "c"
@@ -128,7 +131,10 @@ async def test_an_earlier_release_cannot_open_a_store_with_newer_rules() -> None
 
 
 class Mixed(Cluster):
-    """A cluster in which some stores run the earlier release. They drop every bundle that has a RULES record."""
+    """A cluster in which some stores run the earlier release.
+
+    They drop every bundle that has a RULES record.
+    """
 
     def __init__(self, *args: Any, **changes: Any) -> None:
         super().__init__(*args, **changes)
@@ -184,7 +190,10 @@ async def test_a_store_of_an_earlier_release_gets_no_newer_rules() -> None:
 
 
 async def test_the_first_events_follow_the_newest_rules_though_a_copy_is_silent() -> None:
-    """Events by the first rules use up no feature. A log with events waits until the silent store says what it knows."""
+    """Events by the first rules use up no feature.
+
+    A log with events waits until the silent store says what it knows.
+    """
     cluster = Cluster(replication_factor=3)
     try:
         await cluster.create()

@@ -259,7 +259,9 @@ def test_ended_periods_leave_memory_first() -> None:
 
 @pytest.mark.long
 def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fold finds any flipped bit when it opens the file, reads the damaged cells, or loads index and filter."""
+    """The fold finds any flipped bit when it opens the file, reads the damaged cells, or loads index and
+    filter.
+    """
     monkeypatch.setattr(spilled_module, "PIECE_RECORDS", 64)
     log = random_log(580, 200)
     twin = run(Fold(2), log)

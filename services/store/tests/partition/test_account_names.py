@@ -1,4 +1,6 @@
-"""The names of accounts that a copy has: one number for a name, one name for a number, whatever happens to the log's end."""
+"""The names of accounts that a copy has: one number for a name, one name for a number, whatever happens to
+the log's end.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Features with books beside a plain model: months, overage and alerts, through checkpoints, crashes and lost leaderships.
+"""Features with books beside a plain model: months, overage and alerts, through checkpoints, crashes and lost
+leaderships.
 
-The log follows the rules before 12, as those of released stores do. `test_recounts.py` has the rules from 12 on.
+The log follows the rules before 12, as those of released stores do. `test_recounts.py` has the rules from 12
+on.
 """
 
 from __future__ import annotations
@@ -78,7 +80,8 @@ class Run:
         self.rng, self.driver, self.now = random.Random(seed), Driver(seed=seed), BASE
         self.feature = feature_of(default) if has_books else Feature("api", [Draw("tokens", RATE)], default)
         self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
-        self.used = []  # events that can be voided, each with its offset, its append time and the model's note
+        # events that can be voided, each with its offset, its append time and the model's note
+        self.used = []
         self.sequence = 0
         books = [
             make_record(uid, schema)
@@ -236,7 +239,9 @@ class Run:
         self.now -= 1_000
 
     def restart(self):
-        """Start again from a new checkpoint; a store that can't read its checkpoint would fold the log instead."""
+        """Start again from a new checkpoint; a store that can't read its checkpoint would fold the log
+        instead.
+        """
         self.driver.sync()
         self.driver.checkpoint(0)
         self.driver.crash()
@@ -455,7 +460,10 @@ def test_a_million_billing_days_take_less_than_100_bytes_each():
 
 @pytest.mark.parametrize("days", [0, 3], ids=["remembered", "forgotten"])
 def test_a_reverted_correction_charges_what_the_correction_gave_back(days):
-    """30 events cost 60 of a daily 40. The month has the same overage again, also where the grant has forgotten the day."""
+    """30 events cost 60 of a daily 40.
+
+    The month has the same overage again, also where the grant has forgotten the day.
+    """
     run = Run(1, Allowance(40, "day", "soft"))
     run.now = run.ledger.month_of(1, 0, run.now).end_ns + HOUR
     first, at = run.partition.log_end, run.now

@@ -44,7 +44,10 @@ def seen(prepared: Prepared) -> Any:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(8))
 def test_the_short_way_is_the_long_way(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two partitions get the same payloads; one of them judges each by the long way. Ids, chunks and faults repeat themselves."""
+    """Two partitions get the same payloads; one of them judges each by the long way.
+
+    Ids, chunks and faults repeat themselves.
+    """
     rng = random.Random(seed)
     short, long = Driver(seed=seed), Driver(seed=seed + 1)  # tables laid out differently
     prepare_fresh, taken = judge.prepare_fresh, []

@@ -1,4 +1,6 @@
-"""Event ids in files: found like those in memory, merged without loss, and damage never makes an id new (DEDUP-1)."""
+"""Event ids in files: found like those in memory, merged without loss, and damage never makes an id new
+(DEDUP-1).
+"""
 
 import itertools
 import mmap

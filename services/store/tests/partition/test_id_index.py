@@ -52,7 +52,9 @@ def held(index, low=0, high=2**62):
 
 
 def test_new_duplicate_conflict_across_and_within_batches():
-    """A first id is new; a repeat is judged by its fingerprint, also inside one batch, and names the original."""
+    """A first id is new; a repeat is judged by its fingerprint, also inside one batch, and names the
+    original.
+    """
     index = DedupIndex()
     assert judge(index, [(1, 2, 7), (1, 3, 7), (1, 2, 7), (1, 2, 8)], base=10) == [
         (0, -1),
@@ -180,7 +182,9 @@ def test_read_only_and_strided_columns_are_taken():
 
 
 def test_sweep_drops_spent_entries_bit_by_bit_and_gives_memory_back():
-    """A sweep reads only the shards that it is given; a whole round leaves the window's entries and little memory."""
+    """A sweep reads only the shards that it is given; a whole round leaves the window's entries and little
+    memory.
+    """
     index = DedupIndex(salt=5)
     lo, hi, fingerprint = random_columns(4, 200_000)
     index.apply(lo, hi, fingerprint, np.arange(200_000))

@@ -124,7 +124,9 @@ class Logged(NamedTuple):
 
 
 class Model:
-    """The log, and the ids that follow from it: the stored event's offset and payload, and when the id was seen last."""
+    """The log, and the ids that follow from it: the stored event's offset and payload, and when the id was
+    seen last.
+    """
 
     def __init__(self, window_ns: int) -> None:
         self.window_ns = window_ns

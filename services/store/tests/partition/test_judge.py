@@ -94,7 +94,9 @@ CASES = [
 
 @pytest.mark.parametrize("plain", [False, True])
 def test_each_fault_has_its_reason(schemas: SchemaTable, plain: bool) -> None:
-    """The reason is the same for an event alone, where columns are constant or absent, and beside all other faults."""
+    """The reason is the same for an event alone, where columns are constant or absent, and beside all other
+    faults.
+    """
     for fields, reason in CASES:
         assert judged(schemas, [event(**fields)], plain=plain) == [int(reason)], fields
     events = [event(**fields) for fields, _ in CASES]
@@ -205,7 +207,9 @@ def sealed(schemas: SchemaTable, events: list[dict[str, Any]], now: int) -> list
 
 
 def test_a_period_is_sealed_once_append_time_has_passed_end_and_grace(schemas: SchemaTable) -> None:
-    """The limit is exact to the nanosecond; an absent time is the append time, and metrics without grace never seal."""
+    """The limit is exact to the nanosecond; an absent time is the append time, and metrics without grace
+    never seal.
+    """
     day = 86_400 * SECOND
     end = 100 * day
     for code, grace in (("day", 10 * SECOND), ("now", 0)):

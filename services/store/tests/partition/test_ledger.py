@@ -1,4 +1,6 @@
-"""The ledger beside a plain model of what accounts may use, through crashes, lost leaderships and checkpoints."""
+"""The ledger beside a plain model of what accounts may use, through crashes, lost leaderships and
+checkpoints.
+"""
 
 from __future__ import annotations
 

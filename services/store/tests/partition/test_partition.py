@@ -338,7 +338,9 @@ def test_append_time_never_goes_back() -> None:
 
 
 def test_an_id_that_is_sent_every_day_is_never_stored_again() -> None:
-    """A month's file may be loaded daily until the bill is final, for longer than the window of its first days."""
+    """A month's file may be loaded daily until the bill is final, for longer than the window of its first
+    days.
+    """
     driver = started()
     driver.raise_rules(0, BASE)
     kept, other = encode_event_id("kept"), encode_event_id("other")
@@ -632,7 +634,9 @@ class Model:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_every_answer_is_the_models(seed: int) -> None:
-    """Chunks, repeats, ids, conflicts, sealed periods, checkpoints that fail, crashes: DEDUP-1, FOLD-1, LOG-1."""
+    """Chunks, repeats, ids, conflicts, sealed periods, checkpoints that fail, crashes: DEDUP-1, FOLD-1,
+    LOG-1.
+    """
     Model(seed).run(150)
 
 

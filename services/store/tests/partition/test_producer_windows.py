@@ -17,7 +17,9 @@ W = PRODUCER_WINDOW
 
 
 def judge(windows, chunks, now, base):
-    """Judge (producer, sequence, checksum, count, first_sent) tuples; return [(verdict, first offset, record)]."""
+    """Judge (producer, sequence, checksum, count, first_sent) tuples; return [(verdict, first offset,
+    record)].
+    """
     n = len(chunks)
     rows = np.zeros((n, 4), dtype=np.uint64)
     for row, (producer, sequence, checksum, count, first_sent) in zip(rows, chunks, strict=True):
@@ -89,7 +91,9 @@ def test_judged_chunks_can_be_backed_out():
 
 
 def test_the_window_edge():
-    """Sequences down to highest - window + 1 are judged; the next lower sequence is unknown, remembered or not."""
+    """Sequences down to highest - window + 1 are judged; the next lower sequence is unknown, remembered or
+    not.
+    """
     windows = ProducerWindows()
     append(windows, [(1, 10, 1, 1, START), (1, 11, 1, 1, START)], START, 0)
     append(windows, [(1, 10 + W, 1, 1, START)], START, 2)

@@ -218,7 +218,9 @@ def test_a_leader_folds_runs_of_its_own_records(seed: int) -> None:
 
 
 async def test_a_run_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bounds are the number of records, their bytes, and the size of each: a large record is folded alone."""
+    """The bounds are the number of records, their bytes, and the size of each: a large record is folded
+    alone.
+    """
     driver = written(3)
     copy = copy_of(driver)
     copy.high_watermark = copy.log_end

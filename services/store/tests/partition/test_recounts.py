@@ -1,4 +1,6 @@
-"""Recounts of the ledger beside a plain model, through checkpoints, crashes, lost leaderships and the upgrade to rules 12."""
+"""Recounts of the ledger beside a plain model, through checkpoints, crashes, lost leaderships and the upgrade
+to rules 12.
+"""
 
 from __future__ import annotations
 

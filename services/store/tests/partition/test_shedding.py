@@ -1,4 +1,6 @@
-"""A ledger that sheds each month as soon as it ends, beside one that never sheds: both must give the same numbers."""
+"""A ledger that sheds each month as soon as it ends, beside one that never sheds: both must give the same
+numbers.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,10 @@ PLANS = {
 
 
 class History(RecountedRun):
-    """A random history of two accounts. The seed alone decides the steps, whether the ledger `sheds` or not."""
+    """A random history of two accounts.
+
+    The seed alone decides the steps, whether the ledger `sheds` or not.
+    """
 
     def __init__(self, seed, default=None, *, sheds, version=VERSION):
         self.sheds, self.posted, self.written, self.reads_records = sheds, Counter(), [], 0
@@ -311,7 +316,9 @@ def compare(seed, steps):
 
 
 def subscriber(months, plan="rolling"):
-    """Return a run in which an account has used 180 of its 100 a month, but for the first month, and has shed those months."""
+    """Return a run in which an account has used 180 of its 100 a month, but for the first month, and has shed
+    those months.
+    """
     run = History(1, sheds=True)
     run.now = month_bounds(month_number(BASE) + 1).start_ns
     run.write(SetBilling(0, run.now, 1, UTC))

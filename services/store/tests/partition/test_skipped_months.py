@@ -1,4 +1,6 @@
-"""Skipping a plan's unused months gives what working out each month gives, with work that doesn't grow with them."""
+"""Skipping a plan's unused months gives what working out each month gives, with work that doesn't grow with
+them.
+"""
 
 import random
 

@@ -69,7 +69,9 @@ def test_repeats_refuse_nothing() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_any_payload_is_judged_chunk_by_chunk(seed: int) -> None:
-    """Chunks of one payload that repeat and contradict each other get the verdicts that a model gives one after the other."""
+    """Chunks of one payload that repeat and contradict each other get the verdicts that a model gives one
+    after the other.
+    """
     rng, driver, known, sequence = random.Random(seed), _driver(), {}, 1
     for _ in range(12):
         chunks = [
@@ -112,7 +114,9 @@ def test_any_payload_is_judged_chunk_by_chunk(seed: int) -> None:
 
 
 def _refused(events: list[dict[str, Any]], known: dict[bytes, int]) -> list[Reason]:
-    """Return the verdicts of events none of which is stored: an event that only repeats one of them is refused like it."""
+    """Return the verdicts of events none of which is stored: an event that only repeats one of them is
+    refused like it.
+    """
     found = []
     for one in events:
         if one["metric"] != "m":

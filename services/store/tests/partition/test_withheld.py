@@ -1,4 +1,6 @@
-"""The alerts metric sums the overage under a hard limit, from the instant at which a log begins the rules of terms."""
+"""The alerts metric sums the overage under a hard limit, from the instant at which a log begins the rules of
+terms.
+"""
 
 import pytest
 

@@ -116,7 +116,10 @@ def test_rankings_equal_a_recount(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_sums_of_all_accounts_equal_a_recount(seed: int) -> None:
-    """The queries have any aggregation, range, series, filter and breakdown. Each account's total counts once."""
+    """The queries have any aggregation, range, series, filter and breakdown.
+
+    Each account's total counts once.
+    """
     log = random_log(seed)
     rng = random.Random(seed + 300)
     for _ in range(60):

@@ -52,7 +52,9 @@ def part_code(schema: MetricSchema, number: int) -> str:
 
 
 def log_with_parts(seed: int) -> tuple[Log, dict[str, list[Part]]]:
-    """Return a log whose metrics have parts of each kind: counted, counted for a time, subtracted, and not counted."""
+    """Return a log whose metrics have parts of each kind: counted, counted for a time, subtracted, and not
+    counted.
+    """
     rng = random.Random(seed)
     log = Log()
     parts: dict[str, list[Part]] = {}
@@ -178,7 +180,9 @@ def test_totals_have_the_parts_that_count(seed: int) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_the_rows_of_parts_add_up_to_the_total(seed: int) -> None:
-    """WHY-1: for every aggregation, with its smallest, largest and latest event, also where the rows are of groups."""
+    """WHY-1: for every aggregation, with its smallest, largest and latest event, also where the rows are of
+    groups.
+    """
     log, _ = log_with_parts(seed)
     rng = random.Random(seed + 300)
     for schema in SCHEMAS:
@@ -272,7 +276,9 @@ def test_a_running_total_has_the_parts_that_count() -> None:
 
 
 def test_a_part_keeps_the_periods_that_were_sealed_while_it_counted() -> None:
-    """Switched on before period 10 is sealed, off after 20, on after 30, and off after nothing more was sealed."""
+    """Switched on before period 10 is sealed, off after 20, on after 30, and off after nothing more was
+    sealed.
+    """
     one, other = Part(5, "one"), Part(3, "other")
     parts = switched([], [one], 10)
     assert [part.spans for part in parts] == [[10, TIME_END_NS]]

@@ -146,7 +146,9 @@ async def test_a_store_that_starts_with_a_wrong_clock_never_begins(cluster: Clus
 
 
 async def test_of_two_clocks_the_slower_one_is_believed(cluster: Cluster) -> None:
-    """With one store away no store can tell which clock is right: log time that has gone ahead can't be taken back."""
+    """With one store away no store can tell which clock is right: log time that has gone ahead can't be taken
+    back.
+    """
     await cluster.start()
     await lead_by(cluster, "a", "b", "c")
     await cluster.append("a", ids(10), (1, 0))
@@ -195,7 +197,9 @@ async def test_a_store_leads_though_no_two_clocks_agree(cluster: Cluster) -> Non
 
 @pytest.mark.long
 async def test_a_leader_without_room_lets_others_lead(cluster: Cluster) -> None:
-    """Writes go on at a member that has room, and the full store doesn't get the leadership back, though preferred."""
+    """Writes go on at a member that has room, and the full store doesn't get the leadership back, though
+    preferred.
+    """
     roomy = cluster.config
     small = WalConfig(segment_bytes=256 * 1024, log_bytes_max=3 * 256 * 1024)
     for name in "abc":

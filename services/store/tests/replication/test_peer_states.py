@@ -137,7 +137,9 @@ def test_a_store_begins_by_the_known_clocks(differences: list[int], by: int) -> 
 
 
 def test_one_store_can_always_lead() -> None:
-    """Whatever the clocks are, one of the stores that hear each other may begin, and isn't outvoted afterwards."""
+    """Whatever the clocks are, one of the stores that hear each other may begin, and isn't outvoted
+    afterwards.
+    """
     rng = random.Random(3)
     for _ in range(2_000):
         members = rng.randint(2, 7)

@@ -1,4 +1,6 @@
-"""The replication core alone under random fault schedules: no acknowledged record is lost, no two copies differ."""
+"""The replication core alone under random fault schedules: no acknowledged record is lost, no two copies
+differ.
+"""
 
 import pytest
 
@@ -78,7 +80,10 @@ def inject(world):
 
 
 def run(seed, *, does_recycle=False):
-    """Run a schedule: faults during writes, then their end. Writes must succeed again, and all copies agree."""
+    """Run a schedule: faults during writes, then their end.
+
+    Writes must succeed again, and all copies agree.
+    """
     spare = ("d",) if seed % 3 == 0 else ()
     world = World(seed, spare=spare)
     try:

@@ -35,9 +35,11 @@ pytestmark = pytest.mark.ci
 
 
 async def small(*, recycled: bool = False, spilled: bool = False, partitions: int = 2) -> Directory:
-    """A directory with all kinds of files: checkpoints, archives of several files, and a log that ends behind them.
+    """A directory with all kinds of files: checkpoints, archives of several files, and a log that ends behind
+    them.
 
-    With `recycled` the log's beginning is gone. With `spilled` nearly all cells are in files, several a partition.
+    With `recycled` the log's beginning is gone. With `spilled` nearly all cells are in files, several a
+    partition.
     """
     directory = Directory(partitions)
     last = partitions - 1
@@ -68,7 +70,10 @@ async def small(*, recycled: bool = False, spilled: bool = False, partitions: in
 @pytest.mark.parametrize("spilled", [False, True])
 @pytest.mark.parametrize("recycled", [False, True])
 async def test_nothing_is_found_where_nothing_is_wrong(recycled: bool, spilled: bool) -> None:
-    """Log, checkpoints, archive and totals agree, also where the log's beginning is gone. Verifying changes nothing."""
+    """Log, checkpoints, archive and totals agree, also where the log's beginning is gone.
+
+    Verifying changes nothing.
+    """
     directory = await small(recycled=recycled, spilled=spilled)
     writes = directory.disk.write_count
     report = directory.verify()
@@ -189,7 +194,9 @@ def used_positions(directory: Directory, path: str) -> list[int]:
 
 
 def check_flip(directory: Directory, path: str, position: int, bit: int) -> None:
-    """Verify while a bit is flipped: a finding names the file, or one that it is compared with, and there is advice."""
+    """Verify while a bit is flipped: a finding names the file, or one that it is compared with, and there is
+    advice.
+    """
     directory.disk.flip_bit(path, position, bit)
     report = directory.verify()
     directory.disk.flip_bit(path, position, bit)
@@ -218,7 +225,8 @@ async def test_a_flipped_byte_is_found_in_each_kind_of_file() -> None:
     ("recycled", "spilled"), [(False, False), (True, False), (False, True), (True, True)]
 )
 async def test_a_flipped_byte_is_found_wherever_it_is(recycled: bool, spilled: bool) -> None:
-    """In each file at its beginning, at its end and at random positions, most of them where something is written.
+    """In each file at its beginning, at its end and at random positions, most of them where something is
+    written.
 
     One partition has all kinds of files; another one would only be verified again with each flip.
     """
@@ -242,7 +250,10 @@ async def test_a_flipped_byte_is_found_wherever_it_is(recycled: bool, spilled: b
 @pytest.mark.parametrize("recycled", [False, True])
 @pytest.mark.parametrize("metric", range(4))
 async def test_a_wrong_total_is_found(recycled: bool, metric: int, spilled: bool) -> None:
-    """A cell was wrong when it was written, with right checksums. The finding names account, metric and both numbers."""
+    """A cell was wrong when it was written, with right checksums.
+
+    The finding names account, metric and both numbers.
+    """
     directory = Directory(1)
     for _ in range(40 if recycled else 3):
         directory.send(40)
@@ -336,7 +347,10 @@ async def test_small_files_have_advice_of_their_own() -> None:
 @pytest.mark.parametrize("recycled", [False, True])
 @pytest.mark.parametrize("change", ["lost", "twice", "other value"])
 async def test_an_archive_with_wrong_events_is_found(recycled: bool, change: str) -> None:
-    """A file was written wrongly, with right checksums. The log shows it, or the totals where the log is gone."""
+    """A file was written wrongly, with right checksums.
+
+    The log shows it, or the totals where the log is gone.
+    """
     directory = Directory(1)
     for _ in range(40):
         directory.send(40)
@@ -504,7 +518,9 @@ def spoiled(directory: Directory, path: str, *, is_cut: bool) -> Iterator[None]:
 
 
 def check_spoiled(directory: Directory, path: str, *, is_cut: bool) -> None:
-    """Verify while a file is gone or cut: a finding and advice say so, or a note where the folder has no manifest."""
+    """Verify while a file is gone or cut: a finding and advice say so, or a note where the folder has no
+    manifest.
+    """
     with spoiled(directory, path, is_cut=is_cut):
         report = directory.verify()
     if path.endswith(("MANIFEST", "MANIFEST.json")) and not is_cut:

@@ -1,4 +1,6 @@
-"""A full log keeps room for control records: without a leader there are no reads, and the log is never emptied."""
+"""A full log keeps room for control records: without a leader there are no reads, and the log is never
+emptied.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ def fill(wal: Wal, kind: int = RecordKind.EVENTS, partition: int = 0) -> int:
 
 @pytest.mark.parametrize("by", ["disk", "limit"])
 def test_a_log_full_of_events_has_room_for_leaders(by: str) -> None:
-    """A leader begins with a control record: without room for it a full partition would have no leader and no reads."""
+    """A leader begins with a control record: without room for it a full partition would have no leader and no
+    reads.
+    """
     disk = MemoryDisk(capacity=3 * SEGMENT + 100 if by == "disk" else None)
     config = CONFIG if by == "limit" else WalConfig(segment_bytes=SEGMENT)
     wal, _ = open_wal(disk, new_log_id=LOG_ID, config=config)

@@ -143,7 +143,9 @@ def test_a_reset_copy_is_durable_with_its_group() -> None:
 
 
 def test_reported_durable_ends_survive_a_crash() -> None:
-    """The disk loses power after any order of cuts, appends and syncs: every record below the reported end is there."""
+    """The disk loses power after any order of cuts, appends and syncs: every record below the reported end is
+    there.
+    """
     for crash_at in range(6):
         disk = MemoryDisk()
         wal = opened(disk)

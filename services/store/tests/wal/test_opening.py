@@ -266,7 +266,10 @@ def test_a_partition_lost_without_a_trace():
 
 
 def fill(groups=24):
-    """Return a log over several segments. Partition 1 is in every group, and partition 2 in the first only."""
+    """Return a log over several segments.
+
+    Partition 1 is in every group, and partition 2 in the first only.
+    """
     disk = MemoryDisk()
     wal, _ = reopen(disk)
     put(wal, 2, b"two")

@@ -80,7 +80,9 @@ def test_records_are_read_before_and_after_their_sync_and_after_a_restart():
 
 
 def test_a_look_up_and_an_append_exclude_each_other(monkeypatch):
-    """A thread that reads for a backup could otherwise find another record while the index moves to larger arrays."""
+    """A thread that reads for a backup could otherwise find another record while the index moves to larger
+    arrays.
+    """
     wal, _ = reopen(MemoryDisk())
     for payload in (b"one", b"two"):
         put(wal, 0, payload, count=3)

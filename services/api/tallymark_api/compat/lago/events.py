@@ -1,7 +1,7 @@
 """Lago-compatible ingestion: a single event, or a batch of up to 100.
 
-A subscription maps to an account, and `transaction_id` to the event id. The billable metric names the property that holds the
-value.
+A subscription maps to an account, and `transaction_id` to the event id. The billable metric names the
+property that holds the value.
 """
 
 from __future__ import annotations
@@ -119,7 +119,8 @@ async def _read(context: ApiContext, call: Call, given: list[Any]) -> Reading:
         raise InvalidRequestError(f"an event is invalid: {error!s:.300}") from None
     if any(event.precise_total_amount_cents is not None for event in events):
         raise InvalidRequestError(
-            "precise_total_amount_cents would be lost, as there are no prices here: send the amount as a property, and sum it with "
+            "precise_total_amount_cents would be lost, as there are no prices here: send the amount as a "
+            "property, and sum it with "
             "another billable metric"
         )
     now = rfc3339(context.now_ns())
@@ -165,7 +166,8 @@ def _instant(seconds: Any) -> str:
             raise InvalidOperation
     except InvalidOperation:
         raise InvalidRequestError(
-            f"the timestamp {seconds!s:.60} must be seconds since 1970, such as 1769860800.123: divide milliseconds by 1000"
+            f"the timestamp {seconds!s:.60} must be seconds since 1970, such as 1769860800.123: divide "
+            "milliseconds by 1000"
         ) from None
     return rfc3339(int(found * 10**9))
 

@@ -1,7 +1,7 @@
 """Lago-compatible routes for billable metrics.
 
-Each setting in Lago's manual either works as in Lago, or is refused with advice on what to do instead. Silently ignoring a
-setting would change totals.
+Each setting in Lago's manual either works as in Lago, or is refused with advice on what to do instead.
+Silently ignoring a setting would change totals.
 """
 
 from __future__ import annotations
@@ -86,7 +86,8 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
     kind = _AGGREGATIONS.get(metric.aggregation_type)
     if kind is None:
         raise InvalidRequestError(
-            f"aggregation_type {metric.aggregation_type!r:.40} is none of {', '.join(_AGGREGATIONS)}: compute the value "
+            f"aggregation_type {metric.aggregation_type!r:.40} is none of {', '.join(_AGGREGATIONS)}: "
+            "compute the value "
             "before you send it, and use sum_agg"
         )
     if metric.recurring and kind not in _RECURRING:
@@ -97,11 +98,13 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
         raise InvalidRequestError("a weighted_sum_agg needs the weighted_interval seconds")
     if metric.rounding_function:
         raise InvalidRequestError(
-            "totals have all their decimals: leave rounding_function out, and round the units where you make the invoice"
+            "totals have all their decimals: leave rounding_function out, and round the units where you make "
+            "the invoice"
         )
     if metric.expression:
         raise InvalidRequestError(
-            "values aren't computed from an expression: send the result as a property of the event, and name that as field_name"
+            "values aren't computed from an expression: send the result as a property of the event, and name "
+            "that as field_name"
         )
     if metric.group:
         raise InvalidRequestError("group isn't known: list the properties as filters, each with its values")
@@ -128,7 +131,10 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
 
 
 def _path(what: str, name: str | None) -> str:
-    """Return the path of a property. Lago's have no parts, so a dot would lead to another place than Lago's."""
+    """Return the path of a property.
+
+    Lago's have no parts, so a dot would lead to another place than Lago's.
+    """
     if not name:
         raise InvalidRequestError(f"{what} must name a property of the events")
     if "." in name:
@@ -171,7 +177,8 @@ async def create(context: ApiContext, call: Call) -> Answer:
     if lacks_events:
         # Lago would count them.
         raise InvalidRequestError(
-            f"another metric already has events with the code {schema.code!r}, and this metric would lack them: to count only "
+            f"another metric already has events with the code {schema.code!r}, and this metric would lack "
+            "them: to count only "
             "new events, create it with POST /v1/metrics and a `source`"
         )
     schema, _ = await created(context, call, schema)

@@ -1,6 +1,7 @@
-"""Lago-compatible route for a subscription's current usage. It reports units only: Tallymark has no prices, so all amounts are 0.
+"""Lago-compatible route for a subscription's current usage.
 
-Each metric has one charge, whose id and code are the metric's code.
+It reports units only: Tallymark has no prices, so all amounts are 0. Each metric has one charge, whose id and
+code are the metric's code.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ def question_of(query: Iterable[tuple[str, str]]) -> Question:
             is_full = text == "true"
         elif name != "apply_taxes" and (name, text) != ("filter_by_presentation", "[]"):
             raise InvalidRequestError(
-                f"the parameter {name!r:.60} can't have the value {text!r:.60} here: leave it out, and filter by "
+                f"the parameter {name!r:.60} can't have the value {text!r:.60} here: leave it out, and "
+                "filter by "
                 "billable_metric_code, charge_code or group[KEY]"
             )
     if not subscription:
@@ -115,7 +117,8 @@ async def current_usage(context: ApiContext, call: Call) -> Answer:
     schemas = _chosen(await covered(context, call), asked)
     if asked.is_full and any(schema.agg_type is AggType.TIME_AVERAGE for schema in schemas):
         raise InvalidRequestError(
-            "a weighted sum covers a single billing period: leave full_usage out, or name another metric as billable_metric_code"
+            "a weighted sum covers a single billing period: leave full_usage out, or name another metric as "
+            "billable_metric_code"
         )
     period = ALL_TIME if asked.is_full else current_billing_period()
     slots = asyncio.Semaphore(_ASKED_AT_ONCE)
@@ -153,7 +156,10 @@ def _bounds(found: Iterable[tuple[MetricSchema, Usage]], now_ns: int) -> Period:
 
 
 def _weighted_sum(schema: MetricSchema, usage: Usage) -> str:
-    """Return the average over the whole billing period. Lago takes the present amount to hold until the period's end."""
+    """Return the average over the whole billing period.
+
+    Lago takes the present amount to hold until the period's end.
+    """
     held, length_ns = usage.value.held, usage.period.end_ns - usage.period.start_ns
     assert held is not None, "the metric is one over time"
     amount_ns = held.amount_ns + held.amount * (length_ns - held.length_ns)

@@ -1,4 +1,7 @@
-"""`POST /api/v1/events`: ingests CloudEvents from OpenMeter's clients. Lago's clients post their events to the same path."""
+"""`POST /api/v1/events`: ingests CloudEvents from OpenMeter's clients.
+
+Lago's clients post their events to the same path.
+"""
 
 from __future__ import annotations
 

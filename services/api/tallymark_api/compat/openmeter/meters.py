@@ -1,7 +1,8 @@
 """`/api/v1/meters`: exposes metrics that count CloudEvents as OpenMeter meters.
 
-Each meter setting in OpenMeter's manual either works as in OpenMeter, or is refused with advice on what to do instead. Silently
-ignoring a setting would change totals. The only exception is `metadata`, which is descriptive text and isn't stored.
+Each meter setting in OpenMeter's manual either works as in OpenMeter, or is refused with advice on what to do
+instead. Silently ignoring a setting would change totals. The only exception is `metadata`, which is
+descriptive text and isn't stored.
 """
 
 from __future__ import annotations
@@ -128,7 +129,8 @@ def schema_of(meter: NewMeter) -> MetricSchema:
         raise InvalidRequestError("each meter is grouped by `subject` already: give this group another name")
     if any("*" in path for path in (meter.value_property or "", *groups.values())):
         raise InvalidRequestError(
-            "a path must select a single value: write $ and keys of the event's data, such as $.usage.tokens, without *"
+            "a path must select a single value: write $ and keys of the event's data, such as "
+            "$.usage.tokens, without *"
         )
     aggregation = aggregation_of(kind)
     return MetricSchema(
@@ -196,7 +198,8 @@ async def listed(context: ApiContext, call: Call) -> Answer:
         listing = msgspec.convert(dict(call.params), _Listing, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(
-            f"meters are always ordered by slug, and deleted meters aren't listed: leave the parameter out ({error!s:.200})"
+            "meters are always ordered by slug, and deleted meters aren't listed: leave the parameter out "
+            f"({error!s:.200})"
         ) from None
     covered = call.grants.metrics
     found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)

@@ -1,6 +1,7 @@
 """`/api/v1/meters/{meter}/query`: returns usage by window, subject and group in OpenMeter's format.
 
-An unsupported parameter is refused. If it were ignored, the response would include usage that the caller meant to filter out.
+An unsupported parameter is refused. If it were ignored, the response would include usage that the caller
+meant to filter out.
 """
 
 from __future__ import annotations
@@ -116,7 +117,8 @@ def _converted(document: Any) -> Question:
         found = msgspec.convert(document, Question)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(
-            f"the query is invalid: {error!s:.300}. The supported filters are `subject`, `filterGroupBy`, and advanced "
+            f"the query is invalid: {error!s:.300}. The supported filters are `subject`, `filterGroupBy`, "
+            "and advanced "
             "filters with $eq or $in"
         ) from None
     if found.window_size is not None and found.window_size not in _WINDOWS:
@@ -241,7 +243,8 @@ async def query(context: ApiContext, call: Call) -> Answer:
     schema, _ = await found_meter(context, code)
     if not named and schema.aggregation.needs_order and "subject" not in asked.group_by:
         raise InvalidRequestError(
-            f"a {schema.agg_type.name} meter has a value for each subject, and none for all together: name a `subject`, or group by it"
+            f"a {schema.agg_type.name} meter has a value for each subject, and none for all together: name a "
+            "`subject`, or group by it"
         )
     period = await _period(context, code, asked, named)
     rows = await _Asking(context, schema, asked, period).rows()

@@ -41,12 +41,14 @@ def _check(subject: SubjectChange) -> None:
     """Refuse what an account doesn't have, and its bill would miss. Raises InvalidRequestError."""
     if subject.current_period_start is not None or subject.current_period_end is not None:
         raise InvalidRequestError(
-            "billing periods belong to metrics: leave currentPeriodStart and currentPeriodEnd out, and ask for usage by `from` and "
+            "billing periods belong to metrics: leave currentPeriodStart and currentPeriodEnd out, and ask "
+            "for usage by `from` and "
             "`to`"
         )
     if subject.stripe_customer_id is not None:
         raise InvalidRequestError(
-            "subjects have no stripeCustomerId here: leave it out, and name Stripe's customers by PUT /v1/customers"
+            "subjects have no stripeCustomerId here: leave it out, and name Stripe's customers by PUT "
+            "/v1/customers"
         )
 
 

@@ -1,4 +1,7 @@
-"""`POST /otlp/v1/metrics` and `/otlp/v1/traces`: receive exports. Each point counts for the metrics whose source matches it."""
+"""`POST /otlp/v1/metrics` and `/otlp/v1/traces`: receive exports.
+
+Each point counts for the metrics whose source matches it.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ async def _read(signal: Signal, context: ApiContext, call: Call) -> Reading:
 
 
 async def _store(signal: Signal, context: ApiContext, call: Call) -> Answer:
-    """Store the usage. Exporters pass over a partial success in silence, so an export of which nothing counts gets an error."""
+    """Store the usage.
+
+    Exporters pass over a partial success in silence, so an export of which nothing counts gets an error.
+    """
     usage: Usage = call.document
     context.otlp.children.merge(
         usage.children

@@ -1,4 +1,7 @@
-"""Stores gauge readings for `time_sum` and `time_average` metrics. A reading is an absolute level, not a change."""
+"""Stores gauge readings for `time_sum` and `time_average` metrics.
+
+A reading is an absolute level, not a change.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ from tallymark_runtime.auth.delegation import with_right_to_read
 
 _AT_ONCE: Final = 8  # amounts whose levels are being set
 _AMBIGUOUS: Final = (
-    "readings of one account differ in attributes that aren't dimensions, so each would replace the other's level: "
+    "readings of one account differ in attributes that aren't dimensions, so each would replace the other's "
+    "level: "
     "declare those attributes as dimensions, or report one reading for the account"
 )
 
@@ -76,7 +80,8 @@ class Levels:
             raise problem(
                 413,
                 "too_large",
-                f"the export has over {limits.OTLP_LEVELS_MAX} readings for metrics over time: export smaller batches",
+                f"the export has over {limits.OTLP_LEVELS_MAX} readings for metrics over time: export "
+                "smaller batches",
             )
 
     def needs(self) -> list[Need]:

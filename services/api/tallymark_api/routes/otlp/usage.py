@@ -28,16 +28,20 @@ _CUMULATIVE: Final = "its values are cumulative, and only deltas count: export w
 _UNNAMED: Final = "no metric's source has this type"
 _NO_CALL: Final = "spans of agents and tools don't count, because they repeat the tokens of model calls"
 _REPEATS_CHILDREN: Final = (
-    "these spans don't count, because they repeat the usage of their children: if two instrumentations report the same calls, "
+    "these spans don't count, because they repeat the usage of their children: if two instrumentations "
+    "report the same calls, "
     "choose one with the source's `where` and $.otel.scope.name"
 )
 _NO_TOKENS: Final = "these model calls report no tokens: they failed, or are streams, which need stream_options with include_usage"
 _NO_INTERVAL: Final = (
-    "these points count, but cover no time. An observable counter reports its whole value like this after each start of its process: "
-    "let its callback subtract the value at the start, or report a gauge to a metric with the aggregation latest"
+    "these points count, but cover no time. An observable counter reports its whole value like this after "
+    "each start of its process: "
+    "let its callback subtract the value at the start, or report a gauge to a metric with the aggregation "
+    "latest"
 )
 _NO_INSTANCE: Final = (
-    "points that equal earlier points were treated as retries, but may come from another process: give each process "
+    "points that equal earlier points were treated as retries, but may come from another process: give each "
+    "process "
     "its own service.instance.id, in Node.js with OTEL_NODE_RESOURCE_DETECTORS=all"
 )
 
@@ -254,7 +258,10 @@ def _counted(span: Span, schema: MetricSchema, points: list[Point]) -> _Counted:
 
 
 def _event(point: Point, schema: MetricSchema, identifier: str) -> NewEvent | None:
-    """Return the event of a point for a metric; None if the point adds nothing. Raises InvalidRequestError."""
+    """Return the event of a point for a metric; None if the point adds nothing.
+
+    Raises InvalidRequestError.
+    """
     source = _source(schema)
     if point.form is Form.CUMULATIVE:
         raise InvalidRequestError(_CUMULATIVE)
@@ -269,7 +276,8 @@ def _event(point: Point, schema: MetricSchema, identifier: str) -> NewEvent | No
         return None
     if type(account) not in {str, int}:
         raise _NoAccountError(
-            f"it has no attribute {source.account.removeprefix('$.')} with a text or a whole number, which names the account"
+            f"it has no attribute {source.account.removeprefix('$.')} with a text or a whole number, which "
+            "names the account"
         )
     if not 0 < point.time_ns < TIME_END_NS:
         raise InvalidRequestError("it has no time")

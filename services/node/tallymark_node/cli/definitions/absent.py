@@ -1,4 +1,7 @@
-"""Decides what happens to the definitions that a server has and the file lacks: only unused ones are deleted. Pure."""
+"""Decides what happens to the definitions that a server has and the file lacks: only unused ones are deleted.
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,10 @@ def metrics_of(feature: Feature) -> list[str]:
 def reasons_to_stay(
     document: FileDocument, wanted: Definitions, present: Present, usage: Usage, *, otherwise: str = ""
 ) -> Reasons:
-    """Return why each absent plan, feature and metric stays. `otherwise` is the reason for the unused ones."""
+    """Return why each absent plan, feature and metric stays.
+
+    `otherwise` is the reason for the unused ones.
+    """
     found: Reasons = {}
     plans, features, metrics = dict(wanted.plans), dict(wanted.features), dict(wanted.metrics)
     reported = [

@@ -160,7 +160,10 @@ class _Comparison:
 def _holders_first(
     section: Section, changed: Mapping[str, T], present: Mapping[str, T], held: Callable[[T], set[str]]
 ) -> list[str]:
-    """Return the changed codes, each after the codes that hold at present what it is to hold. Raises EntryError for a circle."""
+    """Return the changed codes, each after the codes that hold at present what it is to hold.
+
+    Raises EntryError for a circle.
+    """
     holders = {thing: code for code, one in present.items() for thing in held(one)}
     order: dict[str, None] = {}
 
@@ -171,7 +174,8 @@ def _holders_first(
             if (holder := holders.get(thing, code)) in waiting:
                 raise EntryError(
                     (section, code),
-                    f"it takes {thing!r} from {holder!r}, which in turn waits for it: apply the file once with {thing!r} in neither",
+                    f"it takes {thing!r} from {holder!r}, which in turn waits for it: apply the file once "
+                    f"with {thing!r} in neither",
                 )
             if holder != code:
                 visit(holder, (*waiting, code))
@@ -183,7 +187,10 @@ def _holders_first(
 
 
 def _texts_of(table: Mapping[str, Any]) -> dict[str, str]:
-    """Return the text of each key of an entry. Each cap stands apart, under its code, and so does each of many rates."""
+    """Return the text of each key of an entry.
+
+    Each cap stands apart, under its code, and so does each of many rates.
+    """
     found = {}
     for key, value in keys_of(table).items():
         if key.rpartition(".")[2] == "caps" and isinstance(value, list):

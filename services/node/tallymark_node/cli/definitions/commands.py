@@ -45,9 +45,10 @@ def definitions() -> None:
 @click.option("--schema", is_flag=True, help="Write only the JSON Schema, replacing an earlier one.")
 @client_command
 async def init(options: Options, template: str | None, path: Path, schema: bool) -> None:
-    """Write a commented definitions file for an API (the default), an AI product or seats. Short: `tallymark init`.
+    """Write a commented definitions file for an API (the default), an AI product or seats.
 
-    Also writes tallymark.schema.json, which editors use to complete and check the file. An existing file is never overwritten.
+    Short: `tallymark init`. Also writes tallymark.schema.json, which editors use to complete and check the
+    file. An existing file is never overwritten.
     """
     from importlib import resources
 
@@ -75,9 +76,9 @@ async def init(options: Options, template: str | None, path: Path, schema: bool)
 @click.option("--force", is_flag=True, help="Overwrite FILE, including its comments.")
 @client_command
 async def pull(options: Options, path: Path, force: bool) -> None:
-    """Write the server's definitions to FILE: tallymark.toml by default, or - for standard output. Short: `tallymark pull`.
+    """Write the server's definitions to FILE: tallymark.toml by default, or - for standard output.
 
-    The file has no secrets, only names for the environment variables that hold them.
+    Short: `tallymark pull`. The file has no secrets, only names for the environment variables that hold them.
     """
     from tallymark_node.cli.definitions.file import text_of
     from tallymark_node.cli.definitions.server import read_present
@@ -108,10 +109,11 @@ async def pull(options: Options, path: Path, force: bool) -> None:
 )
 @client_command
 async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tuple[str, ...]) -> int:
-    """Show what FILE (tallymark.toml by default) would change, ask, and make the changes. Short: `tallymark apply`.
+    """Show what FILE (tallymark.toml by default) would change, ask, and make the changes.
 
-    Unused metrics, features and plans that the file lacks are deleted. Anything with usage or subscribers stays, and so do senders
-    and webhooks. The preview replays the last three months of a changed plan's accounts under that plan, except with --yes.
+    Short: `tallymark apply`. Unused metrics, features and plans that the file lacks are deleted. Anything
+    with usage or subscribers stays, and so do senders and webhooks. The preview replays the last three months
+    of a changed plan's accounts under that plan, except with --yes.
     """
     from tallymark_node import output
     from tallymark_node.cli.definitions.replays import replays_of
@@ -188,10 +190,11 @@ async def rates(
     url: str | None,
     path: Path,
 ) -> None:
-    """Write the prices of some models into the definitions file, as the rates of a feature in dollars. Short: `tallymark rates`.
+    """Write the prices of some models into the definitions file, as the rates of a feature in dollars.
 
-    The prices are those of the table genai-prices. Name each model as your requests do; NAME=MODEL gives NAME, such as a
-    deployment, the prices of MODEL. The file's other models, lines and comments stay.
+    Short: `tallymark rates`. The prices are those of the table genai-prices. Name each model as your requests
+    do; NAME=MODEL gives NAME, such as a deployment, the prices of MODEL. The file's other models, lines and
+    comments stay.
     """
     import datetime as dt
     from decimal import Decimal

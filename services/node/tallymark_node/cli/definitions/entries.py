@@ -1,6 +1,7 @@
 """The types of the definitions file, and the definitions that a file or a server has.
 
-Metrics, features and plans are the documents of the HTTP API, so a field that a document gains is a key of the file, too.
+Metrics, features and plans are the documents of the HTTP API, so a field that a document gains is a key of
+the file, too.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ class WebhookEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 class FileDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Tallymark's definitions. Metrics, features and plans are keyed by code; senders and webhooks by any label."""
+    """Tallymark's definitions.
+
+    Metrics, features and plans are keyed by code; senders and webhooks by any label.
+    """
 
     metrics: dict[str, Metric] = {}
     features: dict[str, FeatureDocument] = {}

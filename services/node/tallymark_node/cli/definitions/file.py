@@ -1,4 +1,7 @@
-"""Reads a definitions file, with errors that name the line, and writes a server's definitions as a file. Pure."""
+"""Reads a definitions file, with errors that name the line, and writes a server's definitions as a file.
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,10 @@ class DefinitionsFile:
             raise InvalidRequestError(self.describe(error)) from None
 
     def describe(self, error: EntryError) -> str:
-        """Return an error with its line. For a whole entry, that is the line of the first key that the message names."""
+        """Return an error with its line.
+
+        For a whole entry, that is the line of the first key that the message names.
+        """
         lines, path, message = toml_text.key_lines(self.text), error.path, error.message
         for field, key in _KEYS.items():
             message = re.sub(rf"(?<!')\b{field}\b", key, message)
@@ -118,7 +124,10 @@ def lookup(known: Mapping[str, T], code: str, noun: str, path: KeyPath) -> T:
 
 
 def definitions_of(document: FileDocument, present: Present) -> Definitions:
-    """Return a file's definitions, each valid by itself. They may refer to what only the server has. Raises EntryError."""
+    """Return a file's definitions, each valid by itself.
+
+    They may refer to what only the server has. Raises EntryError.
+    """
     found = Definitions(decimals=dict(present.decimals))
     for code, metric in document.metrics.items():
         with at("metrics", code):
@@ -156,7 +165,10 @@ def _add_feature(document: FeatureDocument, metrics: Mapping[str, MetricSchema],
 
 
 def tables_of(definitions: Definitions, **others: Any) -> dict[str, Any]:
-    """Return definitions as the file's tables, by section and key. `others` are the sections of senders and webhooks."""
+    """Return definitions as the file's tables, by section and key.
+
+    `others` are the sections of senders and webhooks.
+    """
     decimals = definitions.decimals
     tables = spelling.spelled(
         FileDocument(

@@ -107,7 +107,8 @@ def _find(table: DataSnapshot, name: str, provider: str | None) -> tuple[Provide
         f"did you mean {one!r}? Otherwise " for one in difflib.get_close_matches(name, known, 1, 0.8)
     )
     raise InvalidRequestError(
-        f"the price table has no model {name!r:.100}: {similar}try --latest, or write its rates into the file by hand"
+        f"the price table has no model {name!r:.100}: {similar}try --latest, or write its rates into the "
+        "file by hand"
     )
 
 

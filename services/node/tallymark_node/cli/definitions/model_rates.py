@@ -31,7 +31,10 @@ _MARKUP: Final = re.compile(r"a markup of (-?[0-9]+(?:\.[0-9]+)?)%")  # in the c
 
 
 def markup_in(name: str, text: str, code: str) -> Decimal:
-    """Return the markup that a file notes for a feature's rates, in percent; 0 for a feature without rates. Raises InvalidRequestError."""
+    """Return the markup that a file notes for a feature's rates, in percent; 0 for a feature without rates.
+
+    Raises InvalidRequestError.
+    """
     if not _feature_in(name, text, code).draws:
         return Decimal(0)
     document: Any = tomlkit.parse(text)
@@ -79,7 +82,8 @@ def with_rates(
             key for key in dimensions if key not in metrics.get(draw.metric, {}).get("dimensions", ())
         ]:
             raise InvalidRequestError(
-                f"the metric {draw.metric!r} exists without the dimension {lacking[0]!r}, and its dimensions can't change"
+                f"the metric {draw.metric!r} exists without the dimension {lacking[0]!r}, and its dimensions "
+                "can't change"
             )
     table = document.setdefault("features", tomlkit.table(is_super_table=True)).setdefault(
         code, tomlkit.table()

@@ -1,6 +1,7 @@
-"""Finds the changes that a server would refuse because of its other definitions, before any change is made. Pure.
+"""Finds the changes that a server would refuse because of its other definitions, before any change is made.
 
-The server stays the judge. These checks only keep `apply` from stopping halfway, and call the server's own functions where they are pure.
+Pure. The server stays the judge. These checks only keep `apply` from stopping halfway, and call the server's
+own functions where they are pure.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ def check_metric(new: MetricSchema, present: Present, final: Definitions) -> Non
             if new.code in drawn_by(feature):
                 raise EntryError(
                     path,
-                    f"its decimals and its source can't change while it draws on the feature {feature.code!r}",
+                    "its decimals and its source can't change while it draws on the feature "
+                    f"{feature.code!r}",
                 )
 
 
@@ -110,6 +112,9 @@ def check_sender(label: str, new: SenderEntry, final: Definitions) -> None:
 
 
 def check_address(url: str, path: KeyPath) -> None:
-    """Check the URL of a sender or a webhook. Only the server knows whether it allows private addresses. Raises EntryError."""
+    """Check the URL of a sender or a webhook.
+
+    Only the server knows whether it allows private addresses. Raises EntryError.
+    """
     with at(*path, "url"):
         check_url(url, allow_private=True)

@@ -16,7 +16,10 @@ from tallymark_node.cli.what_if import Preview, preview_of
 async def replays_of(
     client: AsyncClient, changes: Sequence[Change], instead_of: Mapping[str, str]
 ) -> dict[str, Preview]:
-    """Return by code the replays of the plans that a file creates or changes. `instead_of` names whose accounts a plan would get."""
+    """Return by code the replays of the plans that a file creates or changes.
+
+    `instead_of` names whose accounts a plan would get.
+    """
     plans = {one.key: one.new for one in changes if isinstance(one.new, Plan) and one.new.kind != "pack"}
     for code in sorted(instead_of.keys() - plans.keys()):
         raise click.UsageError(f"--instead-of {code}=…: the file neither creates nor changes a plan {code!r}")

@@ -43,7 +43,9 @@ async def read_present(client: AsyncClient) -> Present:
 async def find_changes(
     client: AsyncClient, document: FileDocument, *, keep_because: str = ""
 ) -> list[Change]:
-    """Return what it takes to apply a file, and change nothing. With `keep_because`, unused definitions stay, too.
+    """Return what it takes to apply a file, and change nothing.
+
+    With `keep_because`, unused definitions stay, too.
 
     Raises:
         EntryError: the server would refuse a change.
@@ -55,7 +57,8 @@ async def find_changes(
     changes = changes_of(document, wanted, present, usage, reasons)
     changed = {change.key for change in changes if change.section == "features" and change.new is not None}
     for change in changes:
-        # The server previews a plan against what it has now, so the preview leaves out what other changes provide.
+        # The server previews a plan against what it has now, so the preview leaves out what other changes
+        # provide.
         if isinstance(plan := change.new, Plan) and plan.kind != "pack":
             features = {code: one for code, one in plan.features.items() if code not in changed}
             with at("plans", change.key):
@@ -103,7 +106,10 @@ async def _has_uncounted_events(client: AsyncClient, code: str) -> bool:
 
 
 def read_secrets(changes: Sequence[Change], environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the secrets that some changes need, by variable. Raises EntryError, which never quotes a secret."""
+    """Return the secrets that some changes need, by variable.
+
+    Raises EntryError, which never quotes a secret.
+    """
     found = {}
     for change in changes:
         if isinstance(new := change.new, SenderEntry | WebhookEntry) and new.secret_env is not None:

@@ -41,7 +41,10 @@ def key_lines(text: str) -> dict[KeyPath, int]:
 
 
 def _statements(text: str) -> Iterator[tuple[int, bool, Any]]:
-    """Yield each statement's line, whether it is a header, and its value. A statement is the fewest lines that parse."""
+    """Yield each statement's line, whether it is a header, and its value.
+
+    A statement is the fewest lines that parse.
+    """
     lines, start = text.split("\n"), 0
     for index, line in enumerate(lines):
         if index > start and not _CLOSING.search(line):

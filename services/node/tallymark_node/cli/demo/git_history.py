@@ -1,9 +1,9 @@
 """`tallymark demo --git`: meters a git repository's history and shows example queries.
 
-The demo starts its own server and loads the history through the SDK over loopback, as an application would, with
-several requests in flight. It then runs the queries that a billing page would run. Every (commit, file) pair is one
-event of each metric, and authors are accounts. Before it shows the totals, the demo compares them with a recount of the
-history.
+The demo starts its own server and loads the history through the SDK over loopback, as an application would,
+with several requests in flight. It then runs the queries that a billing page would run. Every (commit, file)
+pair is one event of each metric, and authors are accounts. Before it shows the totals, the demo compares them
+with a recount of the history.
 """
 
 from __future__ import annotations
@@ -79,7 +79,9 @@ class Loaded(msgspec.Struct):
 async def run(
     options: ServerOptions, path: Path, limit: int | None, stop: asyncio.Event, report: Callable[[str], None]
 ) -> int:
-    """Load the history, or its newest `limit` changes, show the queries, and with `stay` wait. Return the exit status.
+    """Load the history, or its newest `limit` changes, show the queries, and with `stay` wait.
+
+    Return the exit status.
 
     Raises:
         InvalidRequestError: the repository at `path`, as `repository` returns it, has no history.
@@ -107,7 +109,8 @@ async def run(
     return await serve(options, f"the history of {path}", load_and_show, stop, report)
 
 
-# --- metrics -------------------------------------------------------------------------------------------------
+# --- metrics
+# -------------------------------------------------------------------------------------------------
 
 
 def repository(path: Path | None) -> Path:
@@ -194,7 +197,8 @@ async def _create(client: AsyncClient, schema: MetricSchema) -> MetricSchema:
         return await client.metrics.get(schema.code)  # the data folder was used before
 
 
-# --- loading -------------------------------------------------------------------------------------------------
+# --- loading
+# -------------------------------------------------------------------------------------------------
 
 
 def _take(changes: Iterator[Change]) -> list[Change]:
@@ -204,7 +208,8 @@ def _take(changes: Iterator[Change]) -> list[Change]:
 async def _load(client: AsyncClient, changes: Iterator[Change], stop: asyncio.Event) -> Loaded:
     """Store every change as an event of each metric, with several batches in flight."""
     loaded = Loaded()
-    # Of several changes with the same time the last stored one is the latest, so these events are sent in order.
+    # Of several changes with the same time the last stored one is the latest, so these events are sent in
+    # order.
     in_order = asyncio.Lock()
     under_way: list[asyncio.Task[Sequence[Receipt]]] = []
     with _Progress(loaded) as progress:
@@ -318,7 +323,8 @@ class _Progress:
         return text
 
 
-# --- queries -------------------------------------------------------------------------------------------------
+# --- queries
+# -------------------------------------------------------------------------------------------------
 
 
 async def _check(client: AsyncClient, loaded: Loaded, *, fresh: bool) -> int:

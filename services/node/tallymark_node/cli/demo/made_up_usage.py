@@ -43,7 +43,10 @@ _WEEKEND: Final = (2, 3)  # days of the week, counted from Thursday, 1 January 1
 
 
 def daily_events(*, days: int, now_ns: int) -> Iterator[tuple[int, Event]]:
-    """Yield an event of each account and metric for each of the last days, with its time. The last day's time is `now_ns`."""
+    """Yield an event of each account and metric for each of the last days, with its time.
+
+    The last day's time is `now_ns`.
+    """
     rng = random.Random(4)  # noqa: S311 - no secret
     for rank, account in enumerate(ACCOUNTS, 1):
         growth = rng.uniform(-0.6, 1.4)

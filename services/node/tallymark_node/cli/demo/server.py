@@ -53,7 +53,10 @@ async def serve(
     stop: asyncio.Event,
     report: Callable[[str], None],
 ) -> int:
-    """Start a server, call `show`, and with `stay` wait. Return the exit status. `show` returns None if it was stopped."""
+    """Start a server, call `show`, and with `stay` wait.
+
+    Return the exit status. `show` returns None if it was stopped.
+    """
     from tallymark_node import dev  # imported late, because the servers' modules take a second
 
     with tempfile.TemporaryDirectory(prefix="tallymark-demo-") as temporary:
@@ -71,7 +74,8 @@ async def serve(
                 return 0
             if not options.stay:
                 output.line(
-                    "The server stops when the demo ends. To keep a server running, run `tallymark demo` in a terminal, "
+                    "The server stops when the demo ends. To keep a server running, run `tallymark demo` in "
+                    "a terminal, "
                     "or `tallymark dev`."
                 )
                 return outcome.status

@@ -1,8 +1,8 @@
 """`tallymark demo`: four months of usage of a fictional service, with plans, limits, caps and alerts.
 
-The service has sold plans since the start of last month. From that date it records tokens with `take`, so hard limits
-refuse some requests, and usage beyond a paid plan is overage. Earlier usage is stored before the feature is created,
-because it would otherwise count as overage.
+The service has sold plans since the start of last month. From that date it records tokens with `take`, so
+hard limits refuse some requests, and usage beyond a paid plan is overage. Earlier usage is stored before the
+feature is created, because it would otherwise count as overage.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ _PLANS: Final = [
 ]
 CAPPED: Final = ACCOUNTS[0]  # the account with a team, and with caps
 _MEMBERS: Final = ("ada", "ben", "chloe", "dev", "ci-bot")  # who take turns by the day
-# Each with whether the customer has set it. They are monthly, because a cap refuses a take from before its running window.
+# Each with whether the customer has set it. They are monthly, because a cap refuses a take from before its
+# running window.
 _CAPS: Final = [
     (
         Cap(
@@ -108,7 +109,8 @@ def _months(now_ns: int) -> list[Period]:
     return months
 
 
-# --- storing -------------------------------------------------------------------------------------------------
+# --- storing
+# -------------------------------------------------------------------------------------------------
 
 
 async def fill(client: AsyncClient, now_ns: int) -> None:
@@ -166,7 +168,8 @@ async def _check_data(client: AsyncClient) -> None:
         return
     if others := [schema.code for schema in schemas if schema.code not in git_history.CODES]:
         raise InvalidRequestError(
-            f"the data folder already has other metrics, such as {others[0]}: give --data-dir a new folder for the demo"
+            f"the data folder already has other metrics, such as {others[0]}: give --data-dir a new folder "
+            "for the demo"
         )
 
 
@@ -211,11 +214,15 @@ async def _create_plans(client: AsyncClient, start_ns: int) -> None:
             await client.subscribe(account, PAID.get(account, FREE).name, when=start_ns)
 
 
-# --- queries -------------------------------------------------------------------------------------------------
+# --- queries
+# -------------------------------------------------------------------------------------------------
 
 
 async def show(client: AsyncClient, now_ns: int) -> Outcome:
-    """Print the tables. Those of one month have the last month, because the running month may have just begun."""
+    """Print the tables.
+
+    Those of one month have the last month, because the running month may have just begun.
+    """
     months = _months(now_ns)
     last = _name(months[-2])
     output.line()

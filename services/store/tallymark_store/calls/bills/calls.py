@@ -93,7 +93,8 @@ class BillCalls:
 
         Raises:
             NotFoundError, InvalidRequestError: a read names what bills don't have.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an older release.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an
+                older release.
         """
         store, number, call = self._store, asked.partition, asked.call
         partition, generation = store.serving(number), store.generation(number)
@@ -255,7 +256,10 @@ class BillCalls:
         return BillsChanged(partition.applied, refused, is_new, partition.judged.last_append_ns)
 
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
-        """Write the pages of some bills. Return the accounts that have got a billing day since the read, or whose bills are closed."""
+        """Write the pages of some bills.
+
+        Return the accounts that have got a billing day since the read, or whose bills are closed.
+        """
         fold, judged = partition.fold, partition.judged
         rows = judged.ledger.billings.rows
         refused = set(rows["account"][rows["offset"] >= call.as_of].tolist())

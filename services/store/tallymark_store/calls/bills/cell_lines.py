@@ -146,7 +146,8 @@ class AmountCells:
     """Computes a billing period of a metric over time from its period cell, the level cell, and the cells of later periods.
 
     Attributes:
-        is_one_piece: whether the period cell has the changes of one piece of the timeline. Otherwise `total` is of no use.
+        is_one_piece: whether the period cell has the changes of one piece of the timeline. Otherwise `total`
+            is of no use.
     """
 
     def __init__(self, fold: Fold, slot: int, months: AccountMonths, period: Period, now_ns: int) -> None:

@@ -1,4 +1,7 @@
-"""Determines which bills and lines a query covers for an account. Accounts with the same billing months share the result."""
+"""Determines which bills and lines a query covers for an account.
+
+Accounts with the same billing months share the result.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +123,8 @@ def metric_subject(partition: Partition, record: MetricRecord) -> Subject:
     """Return a metric as a subject."""
     schema, fold = record.schema, partition.fold
     slot = fold.schemas.slot_of_uid(record.uid)
-    # Releases without bills have exported calendar months by name. Other periods would overlap what was invoiced.
+    # Releases without bills have exported calendar months by name. Other periods would overlap what was
+    # invoiced.
     is_earlier = slot >= 0 and fold.schemas.offsets_of(slot)[0] < fold.rules.bills_offset
     base = None if is_earlier else base_of(schema, record.zone)
     source = LineSource(
@@ -189,7 +193,8 @@ def check_has_months(record: FeatureRecord | None, code: str) -> None:
         raise InvalidRequestError(f"no metric draws on the feature {code!r}, so it has no usage")
     if record.books is None:
         raise InvalidRequestError(
-            f"the feature {code!r} was saved by a release without monthly usage tracking: update it once, even with unchanged settings"
+            f"the feature {code!r} was saved by a release without monthly usage tracking: update it once, "
+            "even with unchanged settings"
         )
 
 
@@ -266,7 +271,10 @@ class Layouts:
         return found
 
     def check_kept(self, accounts: list[int] | None) -> None:
-        """Refuse a read of some accounts, or of all, that has a bill which retention has deleted. Raises InvalidRequestError."""
+        """Refuse a read of some accounts, or of all, that has a bill which retention has deleted.
+
+        Raises InvalidRequestError.
+        """
         horizons, months_of = self._fold.rules.horizons, self._fold.billings.months_of
         if not horizons.month:
             return
@@ -306,7 +314,10 @@ class Layouts:
         ]
 
     def _ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:
-        """Return the ranges of a bill's lines. The current bill has the running ones, though a 30-day window may end in the next month."""
+        """Return the ranges of a bill's lines.
+
+        The current bill has the running ones, though a 30-day window may end in the next month.
+        """
         if self._spec.kind is PeriodKind.CURRENT_BILLING_PERIOD:
             return [months.month_at(self._now_ns, subject.base)]
         return line_ranges(months, bill, subject.base, subject.zone)

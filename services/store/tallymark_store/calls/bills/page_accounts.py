@@ -41,7 +41,8 @@ def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
 class PageAccounts:
     """Finds the accounts of one page. Call `run` once.
 
-    Each source of accounts gives its first ones above the cursor, and says from where on it may have left some out.
+    Each source of accounts gives its first ones above the cursor, and says from where on it may have left
+    some out.
 
     Args:
         partition: that is read.
@@ -64,7 +65,10 @@ class PageAccounts:
         self._last = limits.ACCOUNT_ID_MAX  # up to which `_found` lacks no account
 
     async def run(self, subjects: Sequence[Subject], *, has_plans: bool) -> tuple[list[int], bool]:
-        """Return the accounts, ascending, and whether further ones may follow. `has_plans`: the bills have plan lines."""
+        """Return the accounts, ascending, and whether further ones may follow.
+
+        `has_plans`: the bills have plan lines.
+        """
         read, fold, layouts = self._read, self._fold, self._layouts
         joined = sorted(account for account in read.joined if account > read.after)
         self._add(joined[:_JOINED_MAX], has_more=len(joined) > _JOINED_MAX)

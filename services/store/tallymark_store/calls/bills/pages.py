@@ -109,7 +109,10 @@ class BillsPage:
         self._places = {one.source.uid: one.number for one in subjects if one.source.is_feature}
 
     async def run(self, as_of: int) -> StoredBills:
-        """Return the answer. Raises as `PartitionReads.compute`, but names the accounts whose lines can't be read."""
+        """Return the answer.
+
+        Raises as `PartitionReads.compute`, but names the accounts whose lines can't be read.
+        """
         read, fold, loop = self._read, self._fold, asyncio.get_running_loop()
         self._accounts, has_more = (
             (sorted(set(read.accounts)), False) if read.accounts is not None else await self._next_accounts()
@@ -231,7 +234,8 @@ class BillsPage:
     def _is_before_mark(self, account: int, layouts: list[Layout]) -> bool:
         """Return whether all lines of some bills end before the change that an account is reviewed for.
 
-        A query node doesn't know the account's zone, so it also asks for the month before a change in a month's first days.
+        A query node doesn't know the account's zone, so it also asks for the month before a change in a
+        month's first days.
         """
         mark = self._fold.bills.marks.due(account)
         if mark is None or mark.is_sealed or account in self._joined:

@@ -22,7 +22,10 @@ _PAUSE_S: Final = 1.0
 
 
 class BillShedding:
-    """Sheds in the partitions that a store leads. Any call about bills starts it, so the hourly review does at the latest."""
+    """Sheds in the partitions that a store leads.
+
+    Any call about bills starts it, so the hourly review does at the latest.
+    """
 
     def __init__(self, store: Store, corrections: CorrectionCalls) -> None:
         self._store = store

@@ -43,7 +43,9 @@ def last_closed(fold: Fold, account: int, months: AccountMonths) -> BillPeriod |
 
 
 class StoredBillReader:
-    """Serves one read. Call `load` for an account before the other methods, which raise MonthFileDamagedError.
+    """Serves one read.
+
+    Call `load` for an account before the other methods, which raise MonthFileDamagedError.
 
     Args:
         partition: that is read.
@@ -71,7 +73,10 @@ class StoredBillReader:
         self.accounts: Sequence[int] = ()
 
     async def load(self, account: int, bills: Iterable[BillPeriod]) -> None:
-        """Load the records of some bills of an account. The load may include the records of the read's later accounts."""
+        """Load the records of some bills of an account.
+
+        The load may include the records of the read's later accounts.
+        """
         is_alone = len(self.accounts) <= _FEW_ACCOUNTS
         closed = [] if self._view is View.SHARE else self._closed_among(account, bills)
         if not closed and self._view < View.REVIEW:

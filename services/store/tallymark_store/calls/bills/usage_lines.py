@@ -52,7 +52,8 @@ class UsageLines:
         # By `LineCells.filed` of a bill: the last account that was loaded, and how many to load next.
         self._loaded: dict[object, tuple[int, int]] = {}
         self._active: dict[tuple[int, int], list[int]] = {}  # by range; one more than the page may have
-        # By the id of a slot that was listed: the lines of accounts; None for an account that has to be read by itself.
+        # By the id of a slot that was listed: the lines of accounts; None for an account that has to be read
+        # by itself.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
         # The queries of `prepare`, by account, the id of the slot, and whether they have groups.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
@@ -195,7 +196,8 @@ class UsageLines:
     async def load(self, slots: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
         """Have a thread read the blocks of files that an account's lines need, unless they are in memory.
 
-        Those of further `accounts`, which ascend, may come with them: the more, the more often the same cells were asked for.
+        Those of further `accounts`, which ascend, may come with them: the more, the more often the same cells
+        were asked for.
         """
         starts = tuple(sorted({one for cells in slots for one in cells.filed}))
         last, count = self._loaded.get(starts, (-1, 1))

@@ -6,6 +6,6 @@
     levels           sets the level of a metric over time
     shifted_levels   restores levels after a backdated change
 
-Released SDKs make the same changes by sending events. Both paths use the same event ids. If two changes read the same state, one
-is stored and the other has to read again.
+Released SDKs make the same changes by sending events. Both paths use the same event ids. If two changes read
+the same state, one is stored and the other has to read again.
 """

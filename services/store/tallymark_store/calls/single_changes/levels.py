@@ -1,10 +1,12 @@
 """Sets levels by converting each level to a change (a delta) of a metric over time.
 
-A level holds until the next level of the same account and dimension values, and other changes are added to it. A late level
-therefore becomes two changes: one at its own time, and the opposite change at that next level. A level equal to the current amount
-is stored as a change of 0, because it ends every earlier level that arrives late.
+A level holds until the next level of the same account and dimension values, and other changes are added to
+it. A late level therefore becomes two changes: one at its own time, and the opposite change at that next
+level. A level equal to the current amount is stored as a change of 0, because it ends every earlier level
+that arrives late.
 
-A change carries its level as a property. If another, backdated change arrives later, `restore` sets the level again.
+A change carries its level as a property. If another, backdated change arrives later, `restore` sets the level
+again.
 
 A change's id contains the number of changes from which it was computed.
 """
@@ -52,7 +54,8 @@ from tallymark_store.wal import DamagedError
 
 _ATTEMPTS_MAX: Final = 64  # at an amount that released SDKs set at the same time
 _MISSING: Final = GroupValue(1)
-# The name of the amount, the number of its changes, a number of attempts, and the mark of the opposite change.
+# The name of the amount, the number of its changes, a number of attempts, and the mark of the opposite
+# change.
 _ID: Final = re.compile(r"level (?P<name>[0-9a-f]{16}) [0-9]+\.[0-9]+(?P<ends> ends)?")
 
 
@@ -112,7 +115,10 @@ class Levels:
         raise UnavailableError(f"concurrent calls keep setting the same level of {code!r}: try again")
 
     async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:
-        """Store a change at each level, from an instant on, that isn't what it was set to. Raises as `set`."""
+        """Store a change at each level, from an instant on, that isn't what it was set to.
+
+        Raises as `set`.
+        """
         for life, properties, changes in await self._amounts(partition, metric, account, since_ns):
             name = _name_of(life.start_ns, tuple(sorted(properties.items())))
             levels = {
@@ -237,7 +243,8 @@ class Levels:
             count = (await stats_in(life.start_ns, life.end_ns)).count
         else:  # the amount is the same in any range, and a short one needs no earlier month
             from_ns = TIME_END_NS
-        # A total's amount leaves out the changes that are timed ahead of the store's clock. Those up to the level are added.
+        # A total's amount leaves out the changes that are timed ahead of the store's clock. Those up to the
+        # level are added.
         passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), life.start_ns)
         amount = (
             held_of((await stats_in(min(from_ns, passed_ns - 1), passed_ns)).held).amount
@@ -290,19 +297,22 @@ def _group_of(schema: MetricSchema, properties: dict[str, str]) -> dict[str, Gro
     """Return the dimension values whose level is set. Raises InvalidRequestError."""
     if not schema.aggregation.is_over_time:
         raise InvalidRequestError(
-            f"the aggregation of {schema.code!r} is {schema.agg_type.name}: only TIME_SUM and TIME_AVERAGE metrics have levels"
+            f"the aggregation of {schema.code!r} is {schema.agg_type.name}: only TIME_SUM and TIME_AVERAGE "
+            "metrics have levels"
         )
     group = {}
     for dimension in schema.filters:
         value = properties.get(dimension.key)
         if value is not None and dimension.values and value not in dimension.values:
             raise InvalidRequestError(
-                f"the dimension {dimension.key!r} doesn't declare {value!r:.80}, so that value has no level of its own: declare it"
+                f"the dimension {dimension.key!r} doesn't declare {value!r:.80}, so that value has no level "
+                "of its own: declare it"
             )
         group[dimension.key] = _MISSING if value is None else GroupValue(0, value)
     for key in properties:
         if key not in group:
             raise InvalidRequestError(
-                f"{key!r:.80} is not a dimension of {schema.code!r}, so its values have no levels of their own: declare it, or leave it out"
+                f"{key!r:.80} is not a dimension of {schema.code!r}, so its values have no levels of their "
+                "own: declare it, or leave it out"
             )
     return group

@@ -20,7 +20,10 @@ def place_of(event: EventRecord) -> str:
 
 
 class StoredEvents:
-    """The events of one account, including those that corrections have taken out. All methods raise as `ReadCalls.answer`."""
+    """The events of one account, including those that corrections have taken out.
+
+    All methods raise as `ReadCalls.answer`.
+    """
 
     def __init__(self, reads: ReadCalls, partition: int, account: int) -> None:
         self._reads = reads
@@ -90,7 +93,10 @@ class StoredEvents:
     async def _with_id(
         self, code: str, ids: Sequence[bytes], offsets: tuple[int, int] = (0, 2**63 - 1)
     ) -> EventRecord | None:
-        """Return the event with the first id, or else with another one. An id stands for the event that a correction has stored in its place."""
+        """Return the event with the first id, or else with another one.
+
+        An id stands for the event that a correction has stored in its place.
+        """
         events = await self.read(code, offsets=offsets, ids=ids)
         exact = [event for event in events if event.event_id == ids[0]]
         found = next(iter(exact + events), None)
@@ -98,8 +104,8 @@ class StoredEvents:
             alone = [event for event in some if not event.load]
             if len(alone) > 1:  # an id can come again once it is forgotten
                 raise InvalidRequestError(
-                    f"{len(alone)} events of {code!r} have the id {decode_event_id(ids[0])!r:.80}: name one by its place, "
-                    + " or ".join(map(place_of, alone))
+                    f"{len(alone)} events of {code!r} have the id {decode_event_id(ids[0])!r:.80}: name one "
+                    "by its place, " + " or ".join(map(place_of, alone))
                 )
             if alone:
                 found = alone[0]

@@ -1,8 +1,9 @@
 """Voids or amends one event.
 
-Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from every total. The
-copy's id is derived from the event's place, so an event can be voided only once. Other metrics need a recount, by a correction that
-is named after the place. The leader only reports which corrections are needed, and an operation applies them.
+Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from
+every total. The copy's id is derived from the event's place, so an event can be voided only once. Other
+metrics need a recount, by a correction that is named after the place. The leader only reports which
+corrections are needed, and an operation applies them.
 """
 
 from __future__ import annotations
@@ -103,7 +104,8 @@ class Void:
             event = await self._events.named(self._call.event)
             if is_of_level(id_text(event)):  # all later levels would shift
                 raise InvalidRequestError(
-                    f"the event at {place_of(event)} belongs to a level: set the right level for the same instant"
+                    f"the event at {place_of(event)} belongs to a level: set the right level for the same "
+                    "instant"
                 )
             amendment, announced = self._call.amendment, self._partition.judged.rules.announced
             announced.check_change(event.event_time_ns, f"the event at {place_of(event)}")
@@ -116,12 +118,14 @@ class Void:
             f"the event at {place_of(event)} is being corrected by a concurrent call: try again"
         )
 
-    # ------------------------------------------------------------ both return None where the log has changed meanwhile
+    # ------------------------------------------------------------ both return None where the log has changed
+    # meanwhile
 
     async def _void(self, event: EventRecord) -> VoidResult | None:
         first = event  # of the usage that came with the id
         while (copy := await self._copy_of(event)) is not None:
-            # An id also stands for the event that was stored in place of its own, and for usage after its event was voided.
+            # An id also stands for the event that was stored in place of its own, and for usage after its
+            # event was voided.
             after = await self._amended_to(event) if self._is_by_id else None
             if after is None and self._is_by_id:
                 after = await self._usage_after(first)
@@ -144,7 +148,8 @@ class Void:
         amended = _amended(event, amendment)
         if event.correction:
             raise InvalidRequestError(
-                f"the correction {event.correction!r} removed the event at {place_of(event)}: amend the event that replaced it, "
+                f"the correction {event.correction!r} removed the event at {place_of(event)}: amend the "
+                "event that replaced it, "
                 "or send a new event"
             )
         if self._metric.schema.aggregation.subtracts:
@@ -242,7 +247,10 @@ class Void:
         return plan
 
     async def _backfilled(self, event: EventRecord, code: str) -> EventRecord | None:
-        """Return the copy that a backfill has given a second metric. A correction voids it, which ends with that version of the load."""
+        """Return the copy that a backfill has given a second metric.
+
+        A correction voids it, which ends with that version of the load.
+        """
         schemas, name = self._partition.fold.schemas, BACKFILL_PREFIX + event.metric_code
         slot = schemas.slot_of(code)
         if slot < 0 or all(one.part.name != name for one in schemas.parts_of(slot)):

@@ -1,4 +1,7 @@
-"""Compares what has happened to one account's usage of a feature with what would have happened under a draft. Read-only."""
+"""Compares what has happened to one account's usage of a feature with what would have happened under a draft.
+
+Read-only.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ class AccountComparison:
 
     Attributes:
         gaps: what the replay can't know, each with the code of a cap or "".
-        times: from the start of the first month that is replayed until the present; empty if there is no such month.
+        times: from the start of the first month that is replayed until the present; empty if there is no such
+            month.
     """
 
     def __init__(
@@ -60,7 +64,10 @@ class AccountComparison:
         return outcome_of(ended, self._account, self._place, self.times, measured, gives_up=gives_up)
 
     def rows(self, costs: DailyCosts, measured: Sequence[UsageRow] | None = None) -> list[WhatIfRow] | None:
-        """Return the account's row, unless the draft doesn't concern the account. None: its usage has to be measured."""
+        """Return the account's row, unless the draft doesn't concern the account.
+
+        None: its usage has to be measured.
+        """
         if not self._months:
             return []
         ended, what_if = EndedMonths(self._ledger, self._partition.fold.month_records), None
@@ -88,7 +95,10 @@ class AccountComparison:
         return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *replayed, caps)]
 
     def _actual_outcome(self, what_if: Outcome | None) -> Outcome:
-        """Return what has happened. Without overage and grants that takes no replay: plans have covered all of the same usage."""
+        """Return what has happened.
+
+        Without overage and grants that takes no replay: plans have covered all of the same usage.
+        """
         if (
             what_if is None
             or what_if.had_overage

@@ -1,6 +1,6 @@
-"""Counts an account's past usage against the caps of a draft, as far as days and dimensions tell it. Read-only.
+"""Counts an account's past usage against the caps of a draft, as far as days and dimensions tell it.
 
-Each cap is counted by itself, as if nothing else had refused.
+Read-only. Each cap is counted by itself, as if nothing else had refused.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ class CapReplay:
         self._months, self._zone = ledger.billings.months_of(account), ledger.features[place].zone
 
     def excess(self, held: HeldCap) -> CapExcess | None:
-        """Return what a cap would have refused, which may be nothing. None: the cap is finer than the data that is kept."""
+        """Return what a cap would have refused, which may be nothing.
+
+        None: the cap is finer than the data that is kept.
+        """
         cap, kind = held.cap, window_of_cap(held.cap).kind
         if kind not in {"day", "week", "month"} or held.month is not None:
             return None

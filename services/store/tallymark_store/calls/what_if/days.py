@@ -1,4 +1,7 @@
-"""Finds the day on which an account's usage has passed an amount. A usage row has only the sum of its interval, and cells have the days."""
+"""Finds the day on which an account's usage has passed an amount.
+
+A usage row has only the sum of its interval, and cells have the days.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,8 @@ class AccountDays:
         days = self._days(Period(first_ns, last_ns + 1))
         before = cost - amount  # what the days have before that amount
         if sum(days.values()) != cost:
-            # The first or the last day has usage of another interval. The present ends both the days and the intervals.
+            # The first or the last day has usage of another interval. The present ends both the days and the
+            # intervals.
             days = self._days(Period(first_ns, self._end_ns))
             later = sum(one.cost for one in intervals[position + 1 :])
             before = sum(days.values()) - later - amount

@@ -1,7 +1,8 @@
 """Makes the ledger that a partition would have if an account had got another plan at an instant. Read-only.
 
-A **draft** is the plan that is tried. It stands as one more version of the plan that it replaces, and the account is migrated to
-that version. The ledger that results is a shallow copy, which serves until the real ledger changes.
+A **draft** is the plan that is tried. It stands as one more version of the plan that it replaces, and the
+account is migrated to that version. The ledger that results is a shallow copy, which serves until the real
+ledger changes.
 """
 
 from __future__ import annotations
@@ -92,7 +93,10 @@ class Draft:
         return wanted.every is None or (wanted.every == "year" and months <= YEAR)
 
     def ledger_of(self, account: int, place: int, from_ns: int, now_ns: int) -> Ledger:
-        """Return the ledger in which an account has had the draft from an instant on. It serves for one feature."""
+        """Return the ledger in which an account has had the draft from an instant on.
+
+        It serves for one feature.
+        """
         ledger = copy.copy(self._ledger)
         if (record := self.defaults.get(place)) is not None:
             ledger.versions = ledger.versions.with_default(place, from_ns, record)

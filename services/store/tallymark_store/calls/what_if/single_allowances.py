@@ -1,7 +1,8 @@
-"""Compares the outcomes of an account that has had a single monthly allowance, as most accounts have. Read-only.
+"""Compares the outcomes of an account that has had a single monthly allowance, as most accounts have.
 
-Each of its months is one interval, under both plans. The ledger's months then have all that a replay would find out, and the rules
-of a plan's amount and rollover give the rest. A test compares these outcomes with those of a replay.
+Read-only. Each of its months is one interval, under both plans. The ledger's months then have all that a
+replay would find out, and the rules of a plan's amount and rollover give the rest. A test compares these
+outcomes with those of a replay.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ def has_grants(ledger: Ledger, account: int, place: int) -> bool:
 def outcomes_of_single_allowance(
     ended: EndedMonths, draft: Draft, account: int, place: int, months: Sequence[Period], now_ns: int
 ) -> tuple[Outcome, Outcome] | None:
-    """Return what has happened in some months of an account, and what would have. None: that takes a replay."""
+    """Return what has happened in some months of an account, and what would have.
+
+    None: that takes a replay.
+    """
     ledger, from_ns = ended.ledger, months[0].start_ns
     timelines, record = list(ledger.subscriptions.of(account).values()), ledger.features[place]
     if len(timelines) > 1 or len(ledger.billings.months_of(account).billings) > 1:

@@ -172,9 +172,10 @@ class Caps:
         checks: bool,
         counts: bool,
     ) -> CapRefusal | None:
-        """Return why the caps refuse an event, if it `checks` them. Otherwise it `counts` until `end_judging`.
+        """Return why the caps refuse an event, if it `checks` them.
 
-        `over` is the overage that the event adds, together with that of earlier events that aren't in the log.
+        Otherwise it `counts` until `end_judging`. `over` is the overage that the event adds, together with
+        that of earlier events that aren't in the log.
         """
         if now_ns < self._assigned_ns:  # the clock was set back
             self._forget_rules()
@@ -231,7 +232,8 @@ class Caps:
     ) -> None:
         """Count the accepted events of a record, before they draw on grants.
 
-        `settled` has ranges of events, in order, each with the properties that stand in for those which its events lack.
+        `settled` has ranges of events, in order, each with the properties that stand in for those which its
+        events lack.
         """
         if append_ns < self._assigned_ns:
             self._forget_rules()
@@ -259,7 +261,10 @@ class Caps:
             self._post_crossings(offset, append_ns)
 
     def first_rule_of(self, place: int, held: Sequence[HeldCap]) -> int:
-        """Return where the rules of some caps of a feature begin. The number holds until the next event is counted or judged."""
+        """Return where the rules of some caps of a feature begin.
+
+        The number holds until the next event is counted or judged.
+        """
         known = len(self._rules.held)
         first = self._rules.first_rule(self._features[place], held)
         if len(self._rules.held) > known:

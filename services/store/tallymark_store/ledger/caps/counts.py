@@ -31,7 +31,8 @@ TENTATIVE: Final = 2**63 - 1  # the offset of counts that no record has yet
 
 _SWEEP_NS: Final = 60 * SECOND_NS
 _SWEPT_MIN: Final = 1_024  # counts below which no sweep is worth its time
-# An account's caps: of each plan and its overrides; of the feature, the default plan, the account and the customer.
+# An account's caps: of each plan and its overrides; of the feature, the default plan, the account and the
+# customer.
 _HELD_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)
 _SPARE: Final = 2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_MARKS_MAX  # counts that one event may change
 

@@ -52,7 +52,10 @@ _FORGOTTEN: Final = "(customer)"  # stands for the code of a customer's cap once
 
 
 class ReplacedCaps(msgspec.Struct, frozen=True, tag="caps", array_like=True, gc=False):
-    """The caps of a feature that an account, or its customer, had before a record. They lack their amounts."""
+    """The caps of a feature that an account, or its customer, had before a record.
+
+    They lack their amounts.
+    """
 
     offset: int  # of the record
     append_ns: int
@@ -62,7 +65,10 @@ class ReplacedCaps(msgspec.Struct, frozen=True, tag="caps", array_like=True, gc=
 
 
 class ReplacedPhases(msgspec.Struct, frozen=True, tag="phases", array_like=True, gc=False):
-    """The phases that a backdated change has replaced. Their caps have counted the events before its record."""
+    """The phases that a backdated change has replaced.
+
+    Their caps have counted the events before its record.
+    """
 
     offset: int  # of the record
     append_ns: int
@@ -73,7 +79,8 @@ class ReplacedPhases(msgspec.Struct, frozen=True, tag="phases", array_like=True,
 
 CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # of one account, by offset
 WINDOW_NS_MAX: Final = 32 * DAY_NS  # no running window has an event that was stored longer ago
-# Entries of a history for each feature, of the account and of its customer. An older event goes by the oldest entry.
+# Entries of a history for each feature, of the account and of its customer. An older event goes by the oldest
+# entry.
 _HISTORY_MAX: Final = {False: 32, True: 4}
 _REPLACED_PHASES_MAX: Final = 32  # entries of a history
 
@@ -303,9 +310,9 @@ def caps_of(
 ) -> tuple[list[HeldCap], int]:
     """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
 
-    A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the account's, and the account's
-    with an end. A customer's caps replace nothing. An account's cap has the months of the plan's cap that it replaces.
-    `timelines` stand in for the account's present ones.
+    A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the
+    account's, and the account's with an end. A customer's caps replace nothing. An account's cap has the
+    months of the plan's cap that it replaces. `timelines` stand in for the account's present ones.
     """
     timelines = subscriptions.of(account) if timelines is None else timelines
     found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
@@ -343,7 +350,10 @@ def _named(cap: Cap, replaced: HeldCap | None) -> Cap:
 
 
 def _follows_plan(cap: Cap) -> bool:
-    """Return whether a plan's cap counts in its subscription's months. A budget limits a bill, so it keeps the bill's month."""
+    """Return whether a plan's cap counts in its subscription's months.
+
+    A budget limits a bill, so it keeps the bill's month.
+    """
     return cap.every == "month" and cap.counts == "usage"
 
 

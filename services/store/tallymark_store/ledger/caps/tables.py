@@ -144,7 +144,10 @@ class CapRules:
         return [*self._shape_of(rule), *bounds, *window, *encoded.fields]
 
     def _limits(self, *, is_customers: bool, is_shared: bool) -> tuple[int, int, int]:
-        """Return a rule's `values_max`, `value_bytes` and `alerts_max`. A customer never limits another cap's count."""
+        """Return a rule's `values_max`, `value_bytes` and `alerts_max`.
+
+        A customer never limits another cap's count.
+        """
         alerts_max = limits.CUSTOMER_ALERTS_MAX if is_customers and self._is_exact else 0
         if is_shared or not self._is_exact:
             return limits.CAP_VALUES_MAX, 0, alerts_max

@@ -1,4 +1,7 @@
-"""The months in which a plan's monthly caps count: those of its subscription, as for its allowances (ADR 47). Pure."""
+"""The months in which a plan's monthly caps count: those of its subscription, as for its allowances (ADR 47).
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ class PlanMonth(NamedTuple):
     """A subscription's running month, whose usage isn't that of the account's billing month."""
 
     period: Period
-    # Separates its counts from those of other months that run at the same time. 0: it begins with a billing month, and shares the counts.
+    # Separates its counts from those of other months that run at the same time. 0: it begins with a billing
+    # month, and shares the counts.
     key: int
 
 

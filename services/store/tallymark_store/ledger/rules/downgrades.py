@@ -1,4 +1,7 @@
-"""Decides whether a change of a subscription is a downgrade, which waits for the end of the paid term. Pure."""
+"""Decides whether a change of a subscription is a downgrade, which waits for the end of the paid term.
+
+Pure.
+"""
 
 from __future__ import annotations
 

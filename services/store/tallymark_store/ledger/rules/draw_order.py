@@ -1,11 +1,13 @@
 """The order in which usage draws on grants: what expires first is used first, counting rollover. Pure.
 
-1. The amount of a grant's window is split into **tranches** that expire at different times. Most grants have one tranche,
-   which expires with the window. What a plan would roll over expires later (`tranches_of`).
+1. The amount of a grant's window is split into **tranches** that expire at different times. Most grants have
+   one tranche, which expires with the window. What a plan would roll over expires later (`tranches_of`).
 2. A grant's usage so far has used up its earliest tranches (`_remaining`).
-3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank` (`shares_of`).
+3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank`
+   (`shares_of`).
 
-The core draws the events of the running interval in the same order (`drawing.c`), from the tranches that are computed here.
+The core draws the events of the running interval in the same order (`drawing.c`), from the tranches that are
+computed here.
 """
 
 from __future__ import annotations
@@ -49,8 +51,8 @@ def tranches_of(
 ) -> list[Tranche]:
     """Return the tranches of a plan grant's window, by the terms of one of its instants.
 
-    What `Rollover.max` would remove expires with the window. The grant's end counts only in its last window, so a
-    cancellation never reorders the months before. A trial or a pause reorders nothing.
+    What `Rollover.max` would remove expires with the window. The grant's end counts only in its last window,
+    so a cancellation never reorders the months before. A trial or a pause reorders nothing.
     """
     amount = plan.amount_at(time_ns, window.start_ns, carried)
     if amount == UNLIMITED or plan.lost_ns <= window.end_ns or not plan.rolls_over:
@@ -73,7 +75,8 @@ def tranches_of(
 def seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
     """Return `Rank.seniority` of an account's plan grants by key. The order of subscribing has no part in it.
 
-    The default allowance comes first, then base plans, then add-ons, each by the name of the group, then other grants.
+    The default allowance comes first, then base plans, then add-ons, each by the name of the group, then
+    other grants.
     """
     groups = {plan.key: (bool(plan.every & EVERY_ADD_ON), plan.group) for plan in plans}
     numbers = {group: number for number, group in enumerate(sorted(set(groups.values())), 1)}

@@ -55,7 +55,10 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def ends_contract(self) -> bool:
-        """Whether a contract ends with the phase's start. Rules 12 don't tell that from a cancellation or a trial's end."""
+        """Whether a contract ends with the phase's start.
+
+        Rules 12 don't tell that from a cancellation or a trial's end.
+        """
         return self.is_contract_end or not (self.is_derived or self.plan)
 
     @property

@@ -1,8 +1,9 @@
 """Derives an account's grants of a feature from its subscriptions (ADR 37). Pure.
 
-A **plan grant** lasts as long as the plans of one group include the feature without a gap, and with the same window length. A
-change of plan within that time is a **step** of the grant, so the usage and the rollover stay. A trial is a grant of its own, without
-rollover. After a trial or a pause, another grant **resumes** the paid one.
+A **plan grant** lasts as long as the plans of one group include the feature without a gap, and with the same
+window length. A change of plan within that time is a **step** of the grant, so the usage and the rollover
+stay. A trial is a grant of its own, without rollover. After a trial or a pause, another grant **resumes** the
+paid one.
 """
 
 from __future__ import annotations
@@ -75,7 +76,8 @@ class PlanGrant(NamedTuple):
     every: int  # as in GRANT
     starts_ns: int
     expires_ns: int
-    # When the group's earlier grants with the same window length were in force; of days and months only the last one.
+    # When the group's earlier grants with the same window length were in force; of days and months only the
+    # last one.
     earlier: list[Period]
     steps: list[tuple[int, Phase, Included]]  # each from an instant on
     cycles: Sequence[Cycle] = ()  # of its months or years, from those of the grant that it resumes on
@@ -103,7 +105,8 @@ class PlanGrant(NamedTuple):
     def shares_windows(self, earlier: PlanGrant) -> bool:
         """Return whether what an earlier grant of the group has covered counts against this one's first window.
 
-        A trial uses up nothing that was paid for, and a subscription with another anchor or a restart was paid for again.
+        A trial uses up nothing that was paid for, and a subscription with another anchor or a restart was
+        paid for again.
         """
         if earlier.trial_starts_ns != self.trial_starts_ns:
             return False
@@ -133,7 +136,8 @@ class PlanGrant(NamedTuple):
         start_ns, _, included = self.step_at(time_ns)
         if included.amount == UNLIMITED:
             return UNLIMITED
-        # The timeline doesn't know that a remainder joins this window, so an unchanged allowance keeps its proration here.
+        # The timeline doesn't know that a remainder joins this window, so an unchanged allowance keeps its
+        # proration here.
         while (
             self.fixed_term and included.prorated is None and max(window_start_ns, self.starts_ns) < start_ns
         ):
@@ -161,7 +165,10 @@ class PlanGrant(NamedTuple):
 
 
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, terms_ns: int) -> list[PlanGrant]:
-    """Return the grants of the feature with a uid that follow from one timeline. `terms_ns` as in `LogRules`."""
+    """Return the grants of the feature with a uid that follow from one timeline.
+
+    `terms_ns` as in `LogRules`.
+    """
     found: list[PlanGrant] = []
     last: Included | None = None  # of the phase before
     suspended: PlanGrant | None = None
@@ -268,7 +275,10 @@ def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
 
 
 def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
-    """Return a grant that lasts through a phase. A step begins where the allowance changes, or the line of the bill."""
+    """Return a grant that lasts through a phase.
+
+    A step begins where the allowance changes, or the line of the bill.
+    """
     _, former, had = grant.steps[-1] if grant.steps else (0, phase, None)
     has_new_line = phase.is_derived and (
         (phase.plan, phase.version, phase.quantity, phase.term)
@@ -292,7 +302,10 @@ def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
 
 
 def _lost_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
-    """Return a grant whose amounts end with a phase's start. A remainder that began before `terms_ns` keeps its allowance."""
+    """Return a grant whose amounts end with a phase's start.
+
+    A remainder that began before `terms_ns` keeps its allowance.
+    """
     term = grant.fixed_term
     if phase.ends_contract and terms_ns < phase.start_ns:
         term = Period(max(grant.starts_ns, terms_ns), phase.start_ns)

@@ -1,6 +1,7 @@
 """Prorates the allowances of the window in which a subscription changes. Pure.
 
-The window keeps its former amount, and gets the difference to the new allowance in proportion to the time left, rounded down.
+The window keeps its former amount, and gets the difference to the new allowance in proportion to the time
+left, rounded down.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ def prorated_amounts(
     *,
     prorates: bool,
 ) -> dict[int, int]:
-    """Return by feature the amounts for the window in which a paid phase starts. An unchanged allowance keeps its proration."""
+    """Return by feature the amounts for the window in which a paid phase starts.
+
+    An unchanged allowance keeps its proration.
+    """
     previous, found = _last_paid(earlier), {}
     for uid in sorted(features_of(phase, plans)) if prorates or previous.prorated else ():
         had, gets = (included_by(one, plans, uid) for one in (previous, phase))
@@ -83,7 +87,10 @@ def _last_paid(earlier: Timeline) -> Phase:
 
 
 def _is_part(earlier: Timeline, phase: Phase, window: Period) -> bool:
-    """Return whether a short window counts as a part of a month. A window that has begun with a whole allowance doesn't."""
+    """Return whether a short window counts as a part of a month.
+
+    A window that has begun with a whole allowance doesn't.
+    """
     first = phase
     for one in reversed(earlier):
         if one.paid is None or first.start_ns <= window.start_ns:

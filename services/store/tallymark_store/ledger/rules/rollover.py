@@ -1,7 +1,7 @@
 """Rollover: what a month of a plan's allowance leaves to the next month. Pure.
 
-A month has its **own** amount, and the amounts that were **carried** into it. A carried amount is stored with its months left, the
-running month included. At the end of a month:
+A month has its **own** amount, and the amounts that were **carried** into it. A carried amount is stored with
+its months left, the running month included. At the end of a month:
 
 1. The carried amounts become a month older, and those without months left expire.
 2. The own amount is added, for `Rollover.months`. Without a rollover it expires.
@@ -35,8 +35,9 @@ def after_month(
 ) -> Carried:
     """Return what a month leaves to the next month.
 
-    Usage under an UNLIMITED own amount leaves the carried amounts alone. Unless the month `is_by_expiry`, it is from before
-    rules 13, and its usage comes from the carried amounts first, even if the own amount expires before them.
+    Usage under an UNLIMITED own amount leaves the carried amounts alone. Unless the month `is_by_expiry`, it
+    is from before rules 13, and its usage comes from the carried amounts first, even if the own amount
+    expires before them.
     """
     if own == UNLIMITED:
         own = used = 0

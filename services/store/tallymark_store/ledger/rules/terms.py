@@ -1,6 +1,7 @@
 """The months and years of a subscription: its terms, and the windows of its allowances (ADR 47). Pure.
 
-They count from the subscription's anchor. A **cycle** is an anchor from an instant on, so a new anchor or a restart adds a cycle.
+They count from the subscription's anchor. A **cycle** is an anchor from an instant on, so a new anchor or a
+restart adds a cycle.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ class Calendar(NamedTuple):
 
 
 class Periods:
-    """The months, or the years, of one subscription. They leave no gap, and the first one may begin before the first cycle.
+    """The months, or the years, of one subscription.
+
+    They leave no gap, and the first one may begin before the first cycle.
 
     Args:
         calendar: of the account.
@@ -144,7 +147,10 @@ class Periods:
 
 
 def with_remainder(periods: Periods, time_ns: int, term: Period) -> Period:
-    """Return the window that has an instant of a trial or a contract. A short remainder at the end joins the window before it."""
+    """Return the window that has an instant of a trial or a contract.
+
+    A short remainder at the end joins the window before it.
+    """
     found = periods.at(time_ns)
     if found.end_ns + REMAINDER_NS <= term.end_ns:
         return found
@@ -157,7 +163,10 @@ def with_remainder(periods: Periods, time_ns: int, term: Period) -> Period:
 
 
 def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[Cycle]:
-    """Return the cycles of a grant or a subscription that goes on in a phase. Years keep their anchor unless they are terms."""
+    """Return the cycles of a grant or a subscription that goes on in a phase.
+
+    Years keep their anchor unless they are terms.
+    """
     anchor_ns = phase.trial_starts_ns or phase.anchor_ns
     restarts = phase.restarts and not phase.trial_starts_ns
     if length == YEAR and not phase.trial_starts_ns:
@@ -174,7 +183,10 @@ def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[C
 
 
 def paid_phases(timeline: Timeline, time_ns: int) -> list[Phase]:
-    """Return the phases of the paid subscription of an instant, up to that instant. Suspended phases count too."""
+    """Return the phases of the paid subscription of an instant, up to that instant.
+
+    Suspended phases count too.
+    """
     paid = []
     for phase in reversed(phases_before(timeline, time_ns + 1)):
         if phase.paid is None:
@@ -184,7 +196,10 @@ def paid_phases(timeline: Timeline, time_ns: int) -> list[Phase]:
 
 
 def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Periods:
-    """Return the months, or the yearly terms, of a paid subscription. Without phases they are the account's months."""
+    """Return the months, or the yearly terms, of a paid subscription.
+
+    Without phases they are the account's months.
+    """
     cycles: Sequence[Cycle] = ()
     for phase in paid:
         if length == MONTH or phase.years_ns:
@@ -193,7 +208,10 @@ def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Period
 
 
 def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: bool = False) -> int:
-    """Return the end of the term, or of the paid month, that has an instant. Without a subscription it is the account's month."""
+    """Return the end of the term, or of the paid month, that has an instant.
+
+    Without a subscription it is the account's month.
+    """
     current = phase_at(timeline, time_ns)
     if current is not None and current.trial_ends_ns and not of_month:
         return current.trial_ends_ns

@@ -291,7 +291,10 @@ class Derivation:
         return found
 
     def _change(self, fact: Quantity | Overrides) -> None:
-        """Change the subscription to the fact's plan. A quantity belongs to the group, so it also changes another plan."""
+        """Change the subscription to the fact's plan.
+
+        A quantity belongs to the group, so it also changes another plan.
+        """
         changed = self._trial if _names(fact, self._trial) else self._paid or self._trial
         if changed is None:
             return
@@ -345,7 +348,10 @@ class Derivation:
     # ------------------------------------------------------------ phases
 
     def _follow_anchor(self, paid: _Subscription) -> None:
-        """Add a cycle to the paid months and years if their anchor has changed. Years count from when they were first paid for."""
+        """Add a cycle to the paid months and years if their anchor has changed.
+
+        Years count from when they were first paid for.
+        """
         calendar, now_ns = self._context.calendar, self._now_ns
         if not paid.years_ns:
             paid.years_ns = now_ns if paid.anchor_ns else day_of(now_ns, calendar.zone_at(now_ns)).start_ns

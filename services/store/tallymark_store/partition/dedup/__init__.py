@@ -1,6 +1,7 @@
 """Deduplication state: the event ids (`id_index`) and the chunks (`producer_windows`) that a partition has stored.
 
-Both are replicated state, rebuilt from the checkpoint and the log. Their verdicts depend only on offsets and append times.
+Both are replicated state, rebuilt from the checkpoint and the log. Their verdicts depend only on offsets and
+append times.
 """
 
 from tallymark_store.partition.dedup.elapsed_time import ElapsedTime

@@ -1,8 +1,9 @@
 """A lower bound on the time elapsed since a record was appended, which holds even if a clock stamped the log far in the future.
 
-Log time jumps when a store starts with a clock that is ahead, and the log of an idle partition looks the same. Each step in log time
-between two records therefore counts as at most `STEP_NS_MAX`. With this measure, a partition remembers chunks for at least the
-required time. A partition with few records remembers them longer, which costs little there.
+Log time jumps when a store starts with a clock that is ahead, and the log of an idle partition looks the
+same. Each step in log time between two records therefore counts as at most `STEP_NS_MAX`. With this measure,
+a partition remembers chunks for at least the required time. A partition with few records remembers them
+longer, which costs little there.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ class ElapsedTime:
     def __init__(self) -> None:
         self.total_ns = 0  # since the first record
         self._last_ns = 0  # append time of the last record
-        # (append time, total until then) of the first record, and of each record behind a larger step; ascending in both.
+        # (append time, total until then) of the first record, and of each record behind a larger step;
+        # ascending in both.
         self._leaps: deque[tuple[int, int]] = deque()
 
     def note(self, append_ns: int) -> None:
@@ -34,7 +36,10 @@ class ElapsedTime:
         self._last_ns = append_ns
 
     def before(self, span_ns: int) -> int:
-        """Return the latest log time that surely lies `span_ns` or more back, or 0. Later calls must not ask for less."""
+        """Return the latest log time that surely lies `span_ns` or more back, or 0.
+
+        Later calls must not ask for less.
+        """
         then = self.total_ns - span_ns
         while len(self._leaps) > 1 and self._leaps[1][1] <= then:
             self._leaps.popleft()

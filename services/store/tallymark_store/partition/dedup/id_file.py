@@ -15,9 +15,9 @@ Little-endian, in pages of 4 KiB::
                    u32 the CRC-32C of each block
                    u64 the filter's words
 
-The index stays in memory while a file is open. Blocks are read in place from the mapping, and each block is verified before its
-first use, so a damaged block raises `IdFileError` and never affects a verdict. A file holds only the newest entry for each key.
-An id in a file takes 34 bytes of disk and 2.1 bytes of memory.
+The index stays in memory while a file is open. Blocks are read in place from the mapping, and each block is
+verified before its first use, so a damaged block raises `IdFileError` and never affects a verdict. A file
+holds only the newest entry for each key. An id in a file takes 34 bytes of disk and 2.1 bytes of memory.
 """
 
 from __future__ import annotations
@@ -121,7 +121,10 @@ class IdFile:
         return self._fences
 
     def list_pages(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64, pages: Pages) -> bool:
-        """Add the blocks that `judge` would read to `pages`, without reading the file. Return whether there are any."""
+        """Add the blocks that `judge` would read to `pages`, without reading the file.
+
+        Return whether there are any.
+        """
         blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
         if len(blocks):
             pages.add(self._entries, blocks * PAGE_BYTES, (blocks + 1) * PAGE_BYTES)
@@ -220,7 +223,10 @@ class IdFile:
             raise IdFileError(f"checkpoint file {self.name} is missing") from None
 
     def pieces(self) -> Iterator[U64]:
-        """Yield the words of all entries, verified, in pieces that keep equal first halves of keys together. Raises IdFileError."""
+        """Yield the words of all entries, verified, in pieces that keep equal first halves of keys together.
+
+        Raises IdFileError.
+        """
         lows = [0, *sorted_distinct(self._fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
         with contextlib.closing(self.reader()) as reader:
             for low, past in itertools.pairwise(lows):
@@ -232,7 +238,8 @@ class IdFile:
         Raises:
             IdFileError: a block of these entries is damaged.
         """
-        # Not through the mapping: that takes a page fault for every page, and waits for the disk with the interpreter's lock.
+        # Not through the mapping: that takes a page fault for every page, and waits for the disk with the
+        # interpreter's lock.
         first = max(int(self._fences.searchsorted(np.uint64(low), side="left")) - 1, 0)
         end = len(self._fences)
         if past <= 2**64 - 1:
@@ -434,8 +441,8 @@ def _newest_in_order(rows: U64) -> I64:
 class IdMerge:
     """The merge of several neighbouring files into one, in steps of bounded work and memory.
 
-    Call `step` until it returns False, then `close`. Entries below `floor_offset`, and entries that a later one has renewed,
-    are left out. Where `count` is 0 in the end, no entry was left, and there is no file.
+    Call `step` until it returns False, then `close`. Entries below `floor_offset`, and entries that a later
+    one has renewed, are left out. Where `count` is 0 in the end, no entry was left, and there is no file.
 
     Raises (also of `step`):
         DiskError: the disk refuses.

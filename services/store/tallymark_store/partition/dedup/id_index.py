@@ -1,29 +1,34 @@
 """The index of a partition's remembered event ids, and the window during which they are remembered.
 
-The index is a set of entries (128-bit key, payload fingerprint, offset), sharded by hash. Each shard is an open-addressing table with
-linear probing in a `ShardArena`. `DedupIndex` knows nothing of records or time: it sees the window as an offset.
+The index is a set of entries (128-bit key, payload fingerprint, offset), sharded by hash. Each shard is an
+open-addressing table with linear probing in a `ShardArena`. `DedupIndex` knows nothing of records or time: it
+sees the window as an offset.
 
-Offsets alone decide which entries count, regardless of any old entries left in the table, so replicas agree even if their tables
-grew differently:
+Offsets alone decide which entries count, regardless of any old entries left in the table, so replicas agree
+even if their tables grew differently:
 
 - an entry is **live** for a judgement if its offset is at or above the judgement's floor;
-- an entry is **spent** if its offset is below `keep_offset`. Only `sweep` raises `keep_offset`, to the floor of a committed record,
-  which is final. Only spent entries are overwritten or dropped.
+- an entry is **spent** if its offset is below `keep_offset`. Only `sweep` raises `keep_offset`, to the floor
+  of a committed record, which is final. Only spent entries are overwritten or dropped.
 
-Between the two offsets are entries that an uncommitted record pushed out of the window. They are kept, alongside any newer entry
-with the same key: if that record is truncated, the floor moves back and they are live again.
+Between the two offsets are entries that an uncommitted record pushed out of the window. They are kept,
+alongside any newer entry with the same key: if that record is truncated, the floor moves back and they are
+live again.
 
-**Renewals.** A repeated id is remembered under its own offset (`renew`), which keeps the id for another full window. A renewal is an
-entry with the fingerprint of the stored event, plus an **origin** that holds that event's offset. Several entries with one key may
-therefore be live at once, and they all agree. Only the newest entry determines how long the id is remembered. Once a checkpoint
-covers the newest entry, the older entries are removed by a sweep, or when files are written and merged. Digests ignore them.
+**Renewals.** A repeated id is remembered under its own offset (`renew`), which keeps the id for another full
+window. A renewal is an entry with the fingerprint of the stored event, plus an **origin** that holds that
+event's offset. Several entries with one key may therefore be live at once, and they all agree. Only the
+newest entry determines how long the id is remembered. Once a checkpoint covers the newest entry, the older
+entries are removed by a sweep, or when files are written and merged. Digests ignore them.
 
-**The window** of remembered ids begins at the first record of a **step** of append time, which is 1/`STEPS` of the window's length.
-An id is therefore remembered for the whole window and up to one step longer. `WindowTimes` finds the window's first offset as a pure
-function of the log. For records that the log has dropped, it keeps the first offset of each step.
+**The window** of remembered ids begins at the first record of a **step** of append time, which is 1/`STEPS`
+of the window's length. An id is therefore remembered for the whole window and up to one step longer.
+`WindowTimes` finds the window's first offset as a pure function of the log. For records that the log has
+dropped, it keeps the first offset of each step.
 
-Entries below `spilled_end` are looked up in files (`id_file`), which hold every entry in [keep_offset, spilled_end). Such entries
-count as spent if they are still in the table. No result depends on where an entry is stored.
+Entries below `spilled_end` are looked up in files (`id_file`), which hold every entry in [keep_offset,
+spilled_end). Such entries count as spent if they are still in the table. No result depends on where an entry
+is stored.
 """
 
 import itertools
@@ -137,8 +142,8 @@ class DedupIndex:
     def spill(self, end: int, files: Sequence[IdFile]) -> None:
         """Look entries below `end` up in `files` from now on; `sweep` gives their memory back.
 
-        The files hold every entry of [keep_offset, end), all of them committed; they may hold entries from `end` on
-        as well. To exchange files for others with the same entries, call it with the present end.
+        The files hold every entry of [keep_offset, end), all of them committed; they may hold entries from
+        `end` on as well. To exchange files for others with the same entries, call it with the present end.
         """
         assert end >= self.spilled_end, "entries never come back from files into the table"
         assert all(a.end <= b.start for a, b in itertools.pairwise(files)), "each id is in one file"
@@ -159,13 +164,14 @@ class DedupIndex:
     ) -> U64:
         """Look up and remember the ids of one batch, in order; event i has offset `base_offset + i`.
 
-        `wants[i]` is 0 for an event to be passed over, `LOOK_UP_AND_REMEMBER` (1), or `LOOK_UP_ONLY` (2) for an event
-        that will be rejected unless it repeats an earlier one. Where an entry of the key is live (its offset is
-        at least `floor_offset`), also one from this same batch, `verdict[i]` becomes `DUPLICATE` or `CONFLICT`
-        and `original[i]` the stored event's offset. Otherwise both stay as they are, and the id is remembered if `wants[i]`
-        says so.
+        `wants[i]` is 0 for an event to be passed over, `LOOK_UP_AND_REMEMBER` (1), or `LOOK_UP_ONLY` (2) for
+        an event that will be rejected unless it repeats an earlier one. Where an entry of the key is live
+        (its offset is at least `floor_offset`), also one from this same batch, `verdict[i]` becomes
+        `DUPLICATE` or `CONFLICT` and `original[i]` the stored event's offset. Otherwise both stay as they
+        are, and the id is remembered if `wants[i]` says so.
 
-        Returns the fingerprints that are remembered with the ids, for `renew`: the given ones, except where a conflict is.
+        Returns the fingerprints that are remembered with the ids, for `renew`: the given ones, except where a
+        conflict is.
 
         `base_offset` is the log end. The floor must not be below `keep_offset`. To back out, call
         `truncate(base_offset)`.
@@ -174,7 +180,8 @@ class DedupIndex:
             TableFullError: the reserved range is exhausted; nothing of the batch is remembered, but
                 `verdict` and `original` may have been written.
             IdFileError: a file is damaged; the same holds for the batch.
-            WouldWaitError: of `check`, which gets the blocks that would be read from files; nothing has changed.
+            WouldWaitError: of `check`, which gets the blocks that would be read from files; nothing has
+                changed.
         """
         assert floor_offset >= self._keep_offset, "a floor below what has been swept"
         assert base_offset >= floor_offset
@@ -221,9 +228,10 @@ class DedupIndex:
                 raise
 
     def apply(self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64) -> None:
-        """Remember entries whose verdicts are known, from the log. Entries that the index has already are no change.
+        """Remember entries whose verdicts are known, from the log.
 
-        Only accepted events with an id belong here, in any order.
+        Entries that the index has already are no change. Only accepted events with an id belong here, in any
+        order.
 
         Raises:
             TableFullError: the reserved range is exhausted; the entries before are remembered.
@@ -245,8 +253,8 @@ class DedupIndex:
     def renew(self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64, originals: I64) -> None:
         """Remember ids for as long as if they had been stored at `offsets`, where they were repeated.
 
-        `fingerprints` are those of the stored events, which lie at `originals`. Renewals that the index has already are no
-        change.
+        `fingerprints` are those of the stored events, which lie at `originals`. Renewals that the index has
+        already are no change.
 
         Raises:
             TableFullError: the reserved range is exhausted; some may be remembered.
@@ -264,8 +272,8 @@ class DedupIndex:
     ) -> None:
         """Do as `renew` for the repeats of one record, with one renewal for each id.
 
-        Windows, truncations and checkpoints never divide a record, so an id's last repeat stands for its others. All entries of an id lie
-        in one probe chain, where many would take quadratic time.
+        Windows, truncations and checkpoints never divide a record, so an id's last repeat stands for its
+        others. All entries of an id lie in one probe chain, where many would take quadratic time.
         """
         if np.diff(np.sort(keys_lo)).all():
             self.renew(keys_lo, keys_hi, fingerprints, offsets, originals)
@@ -290,9 +298,9 @@ class DedupIndex:
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
         """Drop spent and spilled entries from the next `max_shards` shards and give memory back; return how many.
 
-        `floor_offset` becomes the new `keep_offset` if it is higher. It must be the floor of a *committed* record:
-        dropped entries can't come back when an uncommitted record is truncated. Entries that others below `settled_end` have
-        renewed are dropped as well: a checkpoint must hold everything below it.
+        `floor_offset` becomes the new `keep_offset` if it is higher. It must be the floor of a *committed*
+        record: dropped entries can't come back when an uncommitted record is truncated. Entries that others
+        below `settled_end` have renewed are dropped as well: a checkpoint must hold everything below it.
         """
         self._keep_offset = max(self._keep_offset, floor_offset)
         arena = self._arena
@@ -318,7 +326,8 @@ class DedupIndex:
         """Return the entries with `min_offset <= offset < max_offset` of some shards from `shard` on, as `ENTRY_DTYPE`, in no fixed order.
 
         Entries never change, so reading shard by shard while ingest goes on yields exactly the entries as of
-        `max_offset`, as long as `keep_offset` does not pass `min_offset` meanwhile. Spilled entries are not returned.
+        `max_offset`, as long as `keep_offset` does not pass `min_offset` meanwhile. Spilled entries are not
+        returned.
         """
         assert min_offset >= self.spilled_end, "these entries are in files"
         arena = self._arena
@@ -420,7 +429,10 @@ class DedupIndex:
         arena.used[shard] = count
 
     def _scratch_for(self, entries: int) -> U64:
-        """Return a buffer for a shard's entries. It is kept: touching fresh pages would take longer than the rebuild."""
+        """Return a buffer for a shard's entries.
+
+        It is kept: touching fresh pages would take longer than the rebuild.
+        """
         if len(self._scratch) < entries * _SLOT_WORDS:
             self._scratch = np.empty(int(entries * 1.1) * _SLOT_WORDS, dtype=np.uint64)
         return self._scratch
@@ -471,7 +483,8 @@ def stored_offsets(entries: npt.NDArray[Any]) -> I64:
     offsets: I64 = entries["offset"].copy()
     first, second = entries[:-1], entries[1:]
     pairs = np.flatnonzero((first["lo"] == second["lo"]) & (first["hi"] ^ second["hi"] == _ORIGIN))
-    # The origin has an earlier offset in place of a fingerprint. Where the fingerprint is as small, nobody can tell the two apart.
+    # The origin has an earlier offset in place of a fingerprint. Where the fingerprint is as small, nobody
+    # can tell the two apart.
     low, high = np.sort(entries["fingerprint"][[pairs, pairs + 1]], axis=0)
     is_clear = high >= offsets[pairs].astype(np.uint64)
     offsets[[pairs[is_clear], pairs[is_clear] + 1]] = low[is_clear]

@@ -1,34 +1,35 @@
 """Deduplicates chunks: tracks the (producer id, sequence) of every chunk in a partition's log that may still be retried.
 
-There is one entry per chunk, about 80 bytes, in open-addressing tables of a `ShardArena` that are sharded by producer. Verdicts
-follow from the rules below, regardless of any dead entries left in the table, so replicas agree even if they cleaned their tables at
-different times. At a time `now`, with retention R and window W:
+There is one entry per chunk, about 80 bytes, in open-addressing tables of a `ShardArena` that are sharded by
+producer. Verdicts follow from the rules below, regardless of any dead entries left in the table, so replicas
+agree even if they cleaned their tables at different times. At a time `now`, with retention R and window W:
 
 - an entry is **expired** if its `append_ns < now - R`;
 - a producer's **highest** is the highest sequence among its unexpired entries;
 - an entry is **live** if it is not expired and its `sequence > highest - W`;
-- a chunk without a live entry is **unknown** if `sequence <= highest - W` or `first_sent_ns < now - CHUNK_RETRY_NS_MAX`, because its
-  entry may have been forgotten. Otherwise the chunk is new.
+- a chunk without a live entry is **unknown** if `sequence <= highest - W` or
+  `first_sent_ns < now - CHUNK_RETRY_NS_MAX`, because its entry may have been forgotten. Otherwise the chunk
+  is new.
 
-No chunk is therefore judged new twice, provided that its first-sent time is at most R - CHUNK_RETRY_NS_MAX after the append time of
-its record. There are three cases:
+No chunk is therefore judged new twice, provided that its first-sent time is at most R - CHUNK_RETRY_NS_MAX
+after the append time of its record. There are three cases:
 
 - The chunk's entry is live.
-- The entry fell out of the window. The sequence that pushed it out keeps the chunk unknown until that sequence's own entry
-  expires. The chunk's entry was appended earlier, so it expires first.
+- The entry fell out of the window. The sequence that pushed it out keeps the chunk unknown until that
+  sequence's own entry expires. The chunk's entry was appended earlier, so it expires first.
 - The entry expired. The chunk was then first sent too long ago for a retry to be allowed.
 
-The proviso limits clock skew: the client's clock may be ahead, and a new leader's clock may be behind that of a leader whose log
-suffix was truncated, by that amount in total. With more skew, only the client's own measure of the time since the first send
-prevents a late retry.
+The proviso limits clock skew: the client's clock may be ahead, and a new leader's clock may be behind that of
+a leader whose log suffix was truncated, by that amount in total. With more skew, only the client's own
+measure of the time since the first send prevents a late retry.
 
-Entries that are dead by these rules stay in the table until that is final. The time and the highest sequence come from records that
-may still be truncated, and truncation revives the entries that those records made dead. Cleaning therefore uses the last state that
-`advance` declared committed.
+Entries that are dead by these rules stay in the table until that is final. The time and the highest sequence
+come from records that may still be truncated, and truncation revives the entries that those records made
+dead. Cleaning therefore uses the last state that `advance` declared committed.
 
-Log time may be ahead of the clocks, and then doesn't show how long ago a chunk was sent. A leader that detects this judges at
-`NOTHING_EXPIRED_NS`, at which every entry in the table counts. `Partition` keeps entries for R of real time (`elapsed_time`), and
-`judge` computes the age of chunks from the clock.
+Log time may be ahead of the clocks, and then doesn't show how long ago a chunk was sent. A leader that
+detects this judges at `NOTHING_EXPIRED_NS`, at which every entry in the table counts. `Partition` keeps
+entries for R of real time (`elapsed_time`), and `judge` computes the age of chunks from the clock.
 """
 
 from typing import Any
@@ -86,8 +87,9 @@ U8 = npt.NDArray[np.uint8]
 class ProducerWindows:
     """The chunks that a partition remembers, and the verdict about each that arrives.
 
-    For each append the leader calls `judge`, which changes nothing, and then `insert` with the chunks that the record
-    holds; followers and recovery only `insert`. `truncate` takes chunks back, `advance` lets old ones go.
+    For each append the leader calls `judge`, which changes nothing, and then `insert` with the chunks that
+    the record holds; followers and recovery only `insert`. `truncate` takes chunks back, `advance` lets old
+    ones go.
 
     `salt` (any 64 bits, random in production) decides where entries lie; no result depends on it.
 
@@ -116,8 +118,8 @@ class ProducerWindows:
     def advance(self, committed_end: int, committed_ns: int, kept_ns: int = _NEVER) -> None:
         """Declare the log below `committed_end` committed, its last record appended at `committed_ns`.
 
-        Entries that are dead by then may be dropped, a shard at a time, whenever a shard is full. Lower values than before
-        change nothing. Expired entries stay that were appended at `kept_ns` or later.
+        Entries that are dead by then may be dropped, a shard at a time, whenever a shard is full. Lower
+        values than before change nothing. Expired entries stay that were appended at `kept_ns` or later.
         """
         self._kept_ns = kept_ns
         self._committed_end = max(self._committed_end, committed_end)
@@ -134,17 +136,18 @@ class ProducerWindows:
     ) -> int:
         """Judge the chunks of one append in order, each after the new ones before it; return how many are `NEW`.
 
-        `chunks` has a row of four words a chunk: producer, sequence, checksum | count << 32, when it was first sent.
-        `now_ns` is the append time that the record would get, not below that of the log's last record;
-        `record_base` is the log end. Written for every chunk:
+        `chunks` has a row of four words a chunk: producer, sequence, checksum | count << 32, when it was
+        first sent. `now_ns` is the append time that the record would get, not below that of the log's last
+        record; `record_base` is the log end. Written for every chunk:
 
         - `verdict`: `NEW`, `REPEAT`, `REUSED` or `UNKNOWN`;
         - `first_offset`: where its events begin. `NEW`: counted from `record_base` over the new chunks
-          before it. `REPEAT`, `REUSED`: of the chunk remembered (for `REPEAT` the count is the same). Else -1;
+          before it. `REPEAT`, `REUSED`: of the chunk remembered (for `REPEAT` the count is the same). Else
+          -1;
         - `original_base`: base offset of the record that holds it, `record_base` for new chunks. Else -1.
 
-        A repeat of a new chunk of this same call refers to that one's offsets. A first sending in the future counts as
-        now. Nothing is remembered.
+        A repeat of a new chunk of this same call refers to that one's offsets. A first sending in the future
+        counts as now. Nothing is remembered.
 
         Raises:
             TableFullError: the reserved range is exhausted; nothing has changed but the outputs.
@@ -169,8 +172,8 @@ class ProducerWindows:
     def insert(self, chunks: U64, first_offset: I64, record_base: int, append_ns: int) -> None:
         """Remember the chunks of one record of the log; records come in log order.
 
-        `chunks` are rows of a payload's chunk table, as words. Chunks that are there already (the record was applied
-        before) are no change.
+        `chunks` are rows of a payload's chunk table, as words. Chunks that are there already (the record was
+        applied before) are no change.
 
         Raises:
             TableFullError: the reserved range is exhausted; the chunks before are remembered.
@@ -198,9 +201,9 @@ class ProducerWindows:
     def entries(self, max_offset: int, now_ns: int | None = None) -> npt.NDArray[Any]:
         """Return the chunks of records below `max_offset`, as `ENTRY_DTYPE`, in log order.
 
-        With `now_ns`, only the entries that are live at that time: the same on every replica. Without it, all entries in the
-        table, which give the same verdicts. Entries that were live at `max_offset` and are dead for good at the committed
-        end may be missing: the log between the two says why.
+        With `now_ns`, only the entries that are live at that time: the same on every replica. Without it, all
+        entries in the table, which give the same verdicts. Entries that were live at `max_offset` and are
+        dead for good at the committed end may be missing: the log between the two says why.
         """
         filled = self._arena.filled()
         out = np.empty(sum(filled.values()), dtype=ENTRY_DTYPE)
@@ -234,7 +237,8 @@ class ProducerWindows:
     def load(self, entries: npt.NDArray[Any]) -> None:
         """Remember the entries of a checkpoint, in any number of parts, beside those already there.
 
-        The arrays come from `entries`, here or on another replica, under a checksum that the caller has verified.
+        The arrays come from `entries`, here or on another replica, under a checksum that the caller has
+        verified.
         """
         held = self.entries(2**63 - 1)
         merged = np.concatenate([held, entries.astype(ENTRY_DTYPE)])

@@ -1,12 +1,14 @@
 """Memory for a sharded hash table: one reserved address range in which every shard grows in place.
 
-An arena owns the mapping and each shard's capacity; the table built on it defines what the slots mean. The range is reserved once,
-and pages cost nothing until they are touched. The core therefore gets one flat array that never moves, a shard grows without
-touching other shards, and memory use matches the shards' capacities to within a page.
+An arena owns the mapping and each shard's capacity; the table built on it defines what the slots mean. The
+range is reserved once, and pages cost nothing until they are touched. The core therefore gets one flat array
+that never moves, a shard grows without touching other shards, and memory use matches the shards' capacities
+to within a page.
 
-Capacities are staggered: shard i takes the sizes `BASE * growth^(k + i / shards)`. Shards are chosen by hash and fill evenly, so at
-any moment some have just grown and some are nearly full. The average load factor hardly depends on the number of entries, and the
-pauses for growth are spread out instead of coming all at once.
+Capacities are staggered: shard i takes the sizes `BASE * growth^(k + i / shards)`. Shards are chosen by hash
+and fill evenly, so at any moment some have just grown and some are nearly full. The average load factor
+hardly depends on the number of entries, and the pauses for growth are spread out instead of coming all at
+once.
 """
 
 import errno
@@ -34,8 +36,9 @@ class ShardArena:
 
     `table` is the whole range as uint64 words: shard `s` begins at word `s * stride_words` and has
     `capacity[s]` slots of `slot_words` words. Of these at most `limit[s]` may be filled; `used[s]` is kept by
-    the table's functions in the core, which take `native`. `salt` decides where keys lie. A shard is rebuilt into a size that it fills to `refill_max` of that limit at most, so that
-    the next rebuild is a good many inserts away.
+    the table's functions in the core, which take `native`. `salt` decides where keys lie. A shard is rebuilt
+    into a size that it fills to `refill_max` of that limit at most, so that the next rebuild is a good many
+    inserts away.
     """
 
     def __init__(
@@ -80,7 +83,10 @@ class ShardArena:
         return shard * self.stride_words
 
     def filled(self, first: int = 0, end: int | None = None) -> dict[int, int]:
-        """Return the used slots of the shards [first, end) that have any. A look into an empty shard would cost a page fault."""
+        """Return the used slots of the shards [first, end) that have any.
+
+        A look into an empty shard would cost a page fault.
+        """
         return {shard: used for shard, used in enumerate(self.used[first:end].tolist(), first) if used}
 
     def size_for(self, shard: int, entries: int, room: int) -> int:
@@ -143,8 +149,8 @@ def _reserve(length: int) -> mmap.mmap:
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
-        # The collector counts objects, not the ranges they hold: two thousand discarded tables that wait for it
-        # in reference cycles are little to it, and all the address space there is.
+        # The collector counts objects, not the ranges they hold: two thousand discarded tables that wait for
+        # it in reference cycles are little to it, and all the address space there is.
         gc.collect()
         mapping = system_calls.reserve(length)
     # Where huge pages are given out unasked, a shard of a few kilobytes would take two megabytes.

@@ -25,8 +25,8 @@ class ArchiveFile(msgspec.Struct, frozen=True):
     rewritten: int = (
         0  # how often the file was written again without dropped events, or without erased content
     )
-    # (first uid, last uid, time) for ranges of metrics: no event of these metrics was both timed and appended before that time.
-    # The file has no events of other metrics. Empty: nobody has looked into the file yet.
+    # (first uid, last uid, time) for ranges of metrics: no event of these metrics was both timed and appended
+    # before that time. The file has no events of other metrics. Empty: nobody has looked into the file yet.
     due: tuple[tuple[int, int, int], ...] = ()
     erased_below: int = 0  # the file has nothing that the erasures at lower offsets remove
 

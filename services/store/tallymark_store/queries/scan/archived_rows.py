@@ -1,7 +1,8 @@
-"""The interface between scans and an archive: views, rows as columns, and events. `archive.reader` implements it.
+"""The interface between scans and an archive: views, rows as columns, and events.
 
-The interface is separate so that a store without an archive doesn't import the implementation. A query takes its view on the event
-loop, in the same iteration as its other inputs. Any thread may then advance the view's cursors, one thread at a time.
+`archive.reader` implements it. The interface is separate so that a store without an archive doesn't import
+the implementation. A query takes its view on the event loop, in the same iteration as its other inputs. Any
+thread may then advance the view's cursors, one thread at a time.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class ArchiveDamagedError(DamagedError):
     """A file of the archive is damaged or missing.
 
     Attributes:
-        reader: of the archive that is damaged; a later archive of the partition has another one. None: not known.
+        reader: of the archive that is damaged; a later archive of the partition has another one. None: not
+            known.
         file: the damaged file; None: not known.
     """
 
@@ -44,7 +46,10 @@ class ArchiveDamagedError(DamagedError):
 
 
 class FileAwayError(UnavailableError):
-    """A file is only in the archive's remote storage. Once it is fetched, call the cursor's `advance` again."""
+    """A file is only in the archive's remote storage.
+
+    Once it is fetched, call the cursor's `advance` again.
+    """
 
     def __init__(self, message: str, file: ArchiveFile) -> None:
         super().__init__(message)
@@ -73,7 +78,10 @@ class Columns(NamedTuple):
     set_bounds: IntArray  # [sets, 2]
 
     def native(self, sinces: IntArray) -> Structure:
-        """Return the columns as the core takes them. `sinces`: the offsets at which a declared value began to be one."""
+        """Return the columns as the core takes them.
+
+        `sinces`: the offsets at which a declared value began to be one.
+        """
         return core.structures["archived_events"](
             count=self.rows,
             times=self.time_ns,
@@ -179,9 +187,9 @@ class Archived(Protocol):
     ) -> ArchivedRows:
         """Return a cursor over rows of a metric and account (None: all), timed in sorted intervals, at offsets of [first, last).
 
-        Row groups hold other rows, too: the caller has to check each row. Append times are there for offsets from
-        `appends_from` on. Call it in the turn of the loop that takes the view. With `last_account`, the rows
-        are of the accounts from `account` up to that one.
+        Row groups hold other rows, too: the caller has to check each row. Append times are there for offsets
+        from `appends_from` on. Call it in the turn of the loop that takes the view. With `last_account`, the
+        rows are of the accounts from `account` up to that one.
         """
         ...
 
@@ -263,8 +271,10 @@ def check_not_dropped(
         if first == len(ends) or starts[first] >= item.end_ns:
             continue
         raise InvalidRequestError(
-            f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a limited time, and "
-            f"{'at most ' if item.is_at_most else ''}{item.events} events timed from {_utc(item.start_ns)} up to "
+            f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a limited time, "
+            "and "
+            f"{'at most ' if item.is_at_most else ''}{item.events} events timed from {_utc(item.start_ns)} "
+            "up to "
             f"{_utc(item.end_ns)} are gone (retain_raw_days, or the setting retain_months); {else_ask}; "
             f"a query from that time on (`--from {_utc(item.end_ns)}`), or for "
             f"another metric, doesn't need them",

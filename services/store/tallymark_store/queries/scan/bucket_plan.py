@@ -1,7 +1,7 @@
 """Plans how a bucket is computed: from a period cell, from day cells plus raw events at the edges, or from raw events alone.
 
-A bucket that begins before the metric's first event, or ends after its last event, uses the whole first or last day (or period).
-"This month until now" therefore needs no raw events.
+A bucket that begins before the metric's first event, or ends after its last event, uses the whole first or
+last day (or period). "This month until now" therefore needs no raw events.
 """
 
 import itertools
@@ -69,7 +69,7 @@ def plan_buckets(
 ) -> None:
     """Fill `plan` (rows of `BucketPlan`, zeros) for buckets [starts, ends).
 
-    All events lie in [low, high), 0 <= low; `use_period` where neither filters nor groups ask for more than period
-    cells have, `use_days` where the metric has day cells.
+    All events lie in [low, high), 0 <= low; `use_period` where neither filters nor groups ask for more than
+    period cells have, `use_days` where the metric has day cells.
     """
     core.plan_buckets(arrays.native, slot, starts, ends, len(starts), low, high, use_period, use_days, plan)

@@ -1,6 +1,7 @@
 """Handles the events of erased accounts in reads: listings omit them, and queries for totals that need erased text are refused.
 
-An erased event keeps its time, its value and its declared dimension values, so most totals from raw events stay exact.
+An erased event keeps its time, its value and its declared dimension values, so most totals from raw events
+stay exact.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _TAG_TEXT: Final = 1  # of a value that is a string
 def check_listable(erased: Erased, request: StoreEvents) -> None:
     """Refuse to list the events of an erased account. Raises InvalidRequestError.
 
-    A sender's ledger is listed without its erased entries, so that one account doesn't stop the sender's rounds.
+    A sender's ledger is listed without its erased entries, so that one account doesn't stop the sender's
+    rounds.
     """
     if not request.as_members and kind_of(request.metric_code or "") is not MetricKind.SENT:
         check_not_erased(erased, request.account_id)
@@ -63,11 +65,13 @@ def check_log(erased: Erased, account: int | None, first_offset: int) -> None:
     """Refuse a scan by a free dimension while its records of the log, from an offset on, may have erased events.
 
     Raises:
-        UnavailableError: the log has values that the cells have lost, so the two parts of the answer wouldn't fit together.
+        UnavailableError: the log has values that the cells have lost, so the two parts of the answer wouldn't
+            fit together.
     """
     if first_offset < (erased.end - 1 if account is None else erased.offset_of(account)):
         raise UnavailableError(
-            "an account is being erased, and this query needs raw events by a dimension without declared values: try again "
+            "an account is being erased, and this query needs raw events by a dimension without declared "
+            "values: try again "
             "in a minute"
         )
 
@@ -91,7 +95,8 @@ def check_rows(
         account: of the scan; None: all accounts.
         intervals: the starts and the ends of the scan's sorted intervals.
         needs_free_values: whether the scan filters or groups by a dimension without declared values.
-        counts_distinct: whether the metric counts distinct values, whose sets are kept only for whole billing periods.
+        counts_distinct: whether the metric counts distinct values, whose sets are kept only for whole billing
+            periods.
 
     Raises:
         InvalidRequestError: the scan needs such an event's free value, or its value is a string.
@@ -115,7 +120,8 @@ def check_rows(
             else "whole days in the metric's time zone"
         )
         raise InvalidRequestError(
-            f"this query needs {what} of raw events, and account {first} was erased: ask for {kept}, or for another account",
+            f"this query needs {what} of raw events, and account {first} was erased: ask for {kept}, or for "
+            "another account",
             code=ErrorCode.EVENTS_DROPPED,
             details={"erased_account": first},
         )

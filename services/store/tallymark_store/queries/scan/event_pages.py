@@ -1,10 +1,12 @@
 """Pages through the accepted raw events of an account, a metric and a time range, in log order.
 
-Events come from the archive first, and from the log after the archive's end. A page's cursor is an offset, which is valid in both.
+Events come from the archive first, and from the log after the archive's end. A page's cursor is an offset,
+which is valid in both.
 
-An `EventsScan` works in steps, like `TotalsScan`, and reads only events that were committed when it was created. A page ends at its
-event limit or its byte limit, whichever comes first, and contains at least one event. `next_offset` is the offset of the first event
-after the page. The next page begins there, regardless of what was appended in the meantime.
+An `EventsScan` works in steps, like `TotalsScan`, and reads only events that were committed when it was
+created. A page ends at its event limit or its byte limit, whichever comes first, and contains at least one
+event. `next_offset` is the offset of the first event after the page. The next page begins there, regardless
+of what was appended in the meantime.
 """
 
 from __future__ import annotations
@@ -82,7 +84,8 @@ class EventsScan:
             limit: events in the page, at least 1.
             bytes_max: about how large it may become.
             archived: the archive, which is read below its end offset in place of the log.
-            wanted: the uids of metrics, where the caller chooses theirs from the events of all; None: it wants every event.
+            wanted: the uids of metrics, where the caller chooses theirs from the events of all; None: it
+                wants every event.
             event_ids: only events with one of these canonical ids, if there are any.
             hits: how many events of the log one step may find; None: as many as it can make objects of.
             reads_archive: False: the caller reads the archive at `archived_offsets`.

@@ -1,6 +1,7 @@
 """Lists the newest events in a partition's log, including refused events, as a live view for people.
 
-The scan runs backwards, one window of offsets per step. It doesn't read the archive, and stops after `limits.LATEST_REACH` offsets.
+The scan runs backwards, one window of offsets per step. It doesn't read the archive, and stops after
+`limits.LATEST_REACH` offsets.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
 """Computes totals from a metric's raw events, for one account or all accounts, by interval and group.
 
-A `TotalsScan` works in steps: `step(events)` does a bounded amount of work and returns whether the scan is complete, so the event
-loop can run between steps. `run` does all the work at once, for use in threads (the core releases the GIL). A scan reads only
-records that were committed when it was created: from the archive below the archive's end offset, and from the log after it.
+A `TotalsScan` works in steps: `step(events)` does a bounded amount of work and returns whether the scan is
+complete, so the event loop can run between steps. `run` does all the work at once, for use in threads (the
+core releases the GIL). A scan reads only records that were committed when it was created: from the archive
+below the archive's end offset, and from the log after it.
 
-COUNT_UNIQUE needs all values at once. If they would take more than `uniques_max` entries, the scan restarts with several passes,
-each over the values of one hash class. That is slower, but exact within the same memory.
+COUNT_UNIQUE needs all values at once. If they would take more than `uniques_max` entries, the scan restarts
+with several passes, each over the values of one hash class. That is slower, but exact within the same memory.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ def rows_of_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> Rec
 _ELSE_ASK: Final = {
     True: "totals of whole billing periods are kept, and ranges that begin later can be queried",
     False: (
-        "totals of whole days in the metric's time zone and of whole billing periods are kept, and ranges that begin "
+        "totals of whole days in the metric's time zone and of whole billing periods are kept, and ranges "
+        "that begin "
         "later can be asked for"
     ),
 }
@@ -238,7 +240,10 @@ class TotalsScan:
         return self._uniques
 
     def extend(self, end_offset: int) -> None:
-        """Have a scan that is done go on with the log's records up to a later offset. The log has to have them."""
+        """Have a scan that is done go on with the log's records up to a later offset.
+
+        The log has to have them.
+        """
         assert self.done, "a scan reads one range of offsets at a time"
         rows = rows_of_intervals(
             rows_between(self._source, self._applied, end_offset), self._starts, self._ends
@@ -337,7 +342,10 @@ class TotalsScan:
         )
 
     def _with_tables(self, call: Callable[[Structure], int]) -> int:
-        """Let the core add events to the tables, and take over how far they are used. Return the scan's status."""
+        """Let the core add events to the tables, and take over how far they are used.
+
+        Return the scan's status.
+        """
         tables, state = self._tables, self._state
         state[ScanState.GROUPS] = tables.groups_used
         state[ScanState.VALUES] = tables.values_used
@@ -417,7 +425,8 @@ class TotalsScan:
             state: the cells, read at the offset that the scan goes up to.
             ranges: the days, as the core's `tm_day_ranges`.
             signs: by metric 1 to add its cells, -1 to subtract them, 0 to leave them out.
-            groups: by combination of dimension values the number of its group, from `tables`; -1 to leave it out.
+            groups: by combination of dimension values the number of its group, from `tables`; -1 to leave it
+                out.
             lacking: gets the days whose cells are incomplete; see `tm_add_days_to_rows`.
         """
         assert self._request[ScanRequest.AGGREGATION] != k.A_UNIQUE, "sets can't be merged"
@@ -508,7 +517,8 @@ def _scanned(aggregation: Aggregation) -> int:
 def too_many_rows(rows_max: int) -> InvalidRequestError:
     """Return the error for an answer with too many rows."""
     return InvalidRequestError(
-        f"the answer would have more than {rows_max} rows: ask for a shorter range, fewer buckets or fewer groups",
+        f"the answer would have more than {rows_max} rows: ask for a shorter range, fewer buckets or fewer "
+        "groups",
         code=ErrorCode.TOO_LARGE,
     )
 

@@ -1,10 +1,11 @@
 """Supplies a partition's records to scans: a slice of the log's index, the records' bytes, and their checksums.
 
-A scan keeps the index slice that it started with (`RecordRows`), and reads only committed records. Committed records never change,
-and are retained while a scan may read them. A stepped or threaded scan therefore sees one consistent state of the log, regardless
-of later appends.
+A scan keeps the index slice that it started with (`RecordRows`), and reads only committed records. Committed
+records never change, and are retained while a scan may read them. A stepped or threaded scan therefore sees
+one consistent state of the log, regardless of later appends.
 
-A record's checksum is verified before each use of its bytes. Otherwise a damaged account column would hide events.
+A record's checksum is verified before each use of its bytes. Otherwise a damaged account column would hide
+events.
 """
 
 from __future__ import annotations
@@ -111,7 +112,8 @@ class RecordCursor:
         self._records = np.array(
             (rows.base_offset, rows.event_count, rows.append_ns, rows.body, rows.length)
         ).T.copy()
-        # All segments are mapped now: a segment may be recycled before its turn comes, but a mapping keeps its bytes.
+        # All segments are mapped now: a segment may be recycled before its turn comes, but a mapping keeps
+        # its bytes.
         self._views = {
             number: tail if number == TAIL_SEGMENT else source.segment(number)
             for number in sorted(set(self._segments))
@@ -175,8 +177,9 @@ class RecordCursor:
 class WalSource:
     """The records of one partition in the write-ahead log.
 
-    Rows come from the log's index, bytes from its segment files. Other replicas may have synced a record first, so that it is
-    committed before this store has written it. `pin` copies such records from the writer's memory.
+    Rows come from the log's index, bytes from its segment files. Other replicas may have synced a record
+    first, so that it is committed before this store has written it. `pin` copies such records from the
+    writer's memory.
     """
 
     def __init__(self, wal: Wal, partition: int) -> None:
@@ -322,7 +325,8 @@ def damaged(
 ) -> DamagedError:
     """Return the error for a damaged record."""
     return DamagedError(
-        f"partition {partition}: the event batch at byte {position} of {segment_name(segment)} is damaged: {why}",
+        f"partition {partition}: the event batch at byte {position} of {segment_name(segment)} is damaged: "
+        f"{why}",
         partition=partition,
         segment=segment,
         position=position,

@@ -1,7 +1,7 @@
 """Counts refused events by verdict.
 
-A record keeps all events of its payload, each with a verdict, so duplicates, conflicts and rejected events remain until that part
-of the log is dropped. The archive contains only accepted events.
+A record keeps all events of its payload, each with a verdict, so duplicates, conflicts and rejected events
+remain until that part of the log is dropped. The archive contains only accepted events.
 """
 
 from __future__ import annotations

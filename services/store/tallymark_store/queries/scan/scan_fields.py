@@ -1,11 +1,11 @@
 """Constants that the core and the scans over raw events exchange.
 
-Sums are written to **rows** (`layouts.ScanRow`), one per bucket, account and group. A **group** is one code per grouped dimension:
-`CODE_MISSING`, `CODE_OTHER`, or `CODE_VALUES` + the number of a value. COUNT_UNIQUE uses a second table, which maps (row, value) to
-the operation that counts (`layouts.ScanUnique`).
+Sums are written to **rows** (`layouts.ScanRow`), one per bucket, account and group. A **group** is one code
+per grouped dimension: `CODE_MISSING`, `CODE_OTHER`, or `CODE_VALUES` + the number of a value. COUNT_UNIQUE
+uses a second table, which maps (row, value) to the operation that counts (`layouts.ScanUnique`).
 
-The core never grows a table. If a table is full, the scan returns a `NEED_` status without changing anything for the current event.
-The scan's state records where to resume after the table has grown.
+The core never grows a table. If a table is full, the scan returns a `NEED_` status without changing anything
+for the current event. The scan's state records where to resume after the table has grown.
 """
 
 # Statuses of a scan.

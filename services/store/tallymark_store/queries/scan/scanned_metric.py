@@ -1,7 +1,7 @@
 """Describes a metric for scans: its code, the offsets at which the code referred to this metric, and its dimensions.
 
-Dimension values follow the same rule as in cells: an event's value counts as declared only if it was declared when the event was
-stored. A value declared at offset X therefore remains `other` for events below X.
+Dimension values follow the same rule as in cells: an event's value counts as declared only if it was declared
+when the event was stored. A value declared at offset X therefore remains `other` for events below X.
 """
 
 from __future__ import annotations
@@ -148,8 +148,12 @@ class DimensionTables:
         )
 
     def add_groups(self, groups: Sequence[GroupKey]) -> list[int]:
-        """Return the numbers of groups, which get one where they are new. Call it before the scan's first step."""
-        # The loop waits meanwhile, and there may be tens of thousands of groups: so each array is written once.
+        """Return the numbers of groups, which get one where they are new.
+
+        Call it before the scan's first step.
+        """
+        # The loop waits meanwhile, and there may be tens of thousands of groups: so each array is written
+        # once.
         columns = [self._codes(place, values) for place, values in enumerate(zip(*groups, strict=True))]
         numbers = []
         new: list[tuple[int, ...]] = []

@@ -1,4 +1,7 @@
-"""Reads the numbers of raw events as columns, page by page and in any order. No Python runs for each event."""
+"""Reads the numbers of raw events as columns, page by page and in any order.
+
+No Python runs for each event.
+"""
 
 from __future__ import annotations
 
@@ -76,8 +79,8 @@ class _LoggedEvents(EventsScan):
 class ValuesScan:
     """Reads the events of a metric in steps: `step` until it is `done`, take `values`, and go on until it `is_over`.
 
-    The arguments are those of `EventsScan`, with `limit` for about how many events a page has. `choices` has by key the
-    values of properties that `Values.choices` tells apart; the keys are dimensions.
+    The arguments are those of `EventsScan`, with `limit` for about how many events a page has. `choices` has
+    by key the values of properties that `Values.choices` tells apart; the keys are dimensions.
     """
 
     def __init__(
