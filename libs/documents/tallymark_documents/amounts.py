@@ -16,7 +16,7 @@ UnitName = Annotated[str | None, Meta(description="What the feature's amounts ar
 
 
 def amount_of(given: Any, decimals: int | None) -> int | None:
-    """Return an amount in units as a stored whole number; None means no limit."""
+    """Return an amount in units as a scaled integer; None means no limit."""
     if given is None:
         return None
     if isinstance(given, bool) or not isinstance(given, values.NUMBERS):

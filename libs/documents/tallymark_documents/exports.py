@@ -303,7 +303,7 @@ class Rows:
 
 
 def amount_text(amount: int | None, decimals: int) -> str:
-    """Return a stored integer as a cell, in units."""
+    """Return a scaled integer as a cell, in units."""
     return "" if amount is None else f"{in_units(amount, decimals):f}" if decimals else str(amount)
 
 

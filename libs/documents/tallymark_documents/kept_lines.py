@@ -73,7 +73,7 @@ def entry_in(schemas: Mapping[str, MetricSchema], language: str, line: bytes) ->
     if line.startswith(b"["):
         one = _event(line)
         schema = schema_of(one.metric)
-        if language == "go":  # it tracks the stored integers
+        if language == "go":  # it tracks the scaled integers
             schema = msgspec.structs.replace(schema, decimals=None)
         value, time = (msgspec.UNSET if given is None else given for given in (one.value, one.time))
         operation: Any = "remove" if one.operation == "remove" else "add"

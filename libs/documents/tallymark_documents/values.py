@@ -1,4 +1,4 @@
-"""Converts values between units, as in JSON, and stored integers, as in the log, without I/O.
+"""Converts values between units, as in JSON, and scaled integers, as in the log, without I/O.
 
 Numbers are parsed as decimal text, never as floats. A number with more decimals than the metric allows is
 rounded half to even, because programs print floats such as `1.7500000000000002e-05`. A metric without
@@ -26,7 +26,7 @@ from tallymark_protocol.values.scale import in_units, scale, whole_number
 
 Whole = Annotated[
     Literal["true", "false"],
-    Meta(description="Whether values are stored integers (units times 10^`decimals`) rather than units."),
+    Meta(description="Whether values are scaled integers (units times 10^`decimals`) rather than units."),
 ]
 
 ABSENT: Final = msgspec.UNSET  # of a field that a document lacks

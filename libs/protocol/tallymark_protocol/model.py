@@ -205,7 +205,7 @@ class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """
 
     code: str  # names the cap in refusals; a plan's or an account's cap replaces one with the same code
-    amount: int | None  # per window, as a stored integer; None means unlimited
+    amount: int | None  # per window, as a scaled integer; None means unlimited
     # "minute", "15 minutes", "hour", "day", "week" or "month", by the account's time zone and billing day
     every: str
     from_first_use: bool = (
@@ -225,7 +225,7 @@ class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 class Rollover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Carries what is left of a plan's monthly allowance into the following months."""
 
-    max: int | None = None  # the cap on everything that is carried, as a stored integer; None means no cap
+    max: int | None = None  # the cap on everything that is carried, as a scaled integer; None means no cap
     months: int | None = None  # for how many months a carried amount can be used; None means it never expires
 
 

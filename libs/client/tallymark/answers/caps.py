@@ -12,7 +12,7 @@ from tallymark_protocol.periods.instants import from_ns
 
 
 class CapUsage(msgspec.Struct, frozen=True, kw_only=True):
-    """What is used of a cap in its running window. Amounts are stored integers, as in `grant`."""
+    """What is used of a cap in its running window. Amounts are scaled integers, as in `grant`."""
 
     value: (
         str | None

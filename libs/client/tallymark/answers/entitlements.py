@@ -46,7 +46,7 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
 class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an account may use a feature now, and how much it has left.
 
-    The object is truthy if `allowed` is. Amounts are stored integers, as in `grant`. A grant's window is its
+    The object is truthy if `allowed` is. Amounts are scaled integers, as in `grant`. A grant's window is its
     current day, month or year; a one-time grant has a single window.
     """
 
@@ -79,7 +79,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `take`, `take_all` or `hold`. The object is truthy if `allowed` is.
 
     The usual reasons for a refusal are `LIMIT_REACHED` and `NO_FEATURE`. `take_all` also reports invalid
-    events here, with other reasons. Amounts are stored integers, as in `grant`.
+    events here, with other reasons. Amounts are scaled integers, as in `grant`.
     """
 
     allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
@@ -101,7 +101,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GrantState(msgspec.Struct, frozen=True, kw_only=True):
-    """A grant and its current balance. Amounts are stored integers, as in `grant`."""
+    """A grant and its current balance. Amounts are scaled integers, as in `grant`."""
 
     id: EventId | None  # the grant's id; None if the raw event that created the grant was dropped
     amount: int | None  # the amount per window; None if unlimited

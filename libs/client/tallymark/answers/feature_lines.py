@@ -16,7 +16,7 @@ from tallymark_protocol.periods.boundaries import Period
 class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
     """A bill's line for the usage of one feature.
 
-    Amounts are stored integers, as in `grant`: units times 10^`decimals`.
+    Amounts are scaled integers, as in `grant`: units times 10^`decimals`.
     """
 
     # The part of `over` that arose under a hard limit or in a trial, which the customer did not agree to pay

@@ -25,7 +25,7 @@ class Billing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FeatureUsage(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's usage of a feature in one billing month. Amounts are stored integers, as in `grant`."""
+    """An account's usage of a feature in one billing month. Amounts are scaled integers, as in `grant`."""
 
     account_id: int
     account: str  # the account's name, or its number as text

@@ -76,7 +76,7 @@ OTHER: Final = Other.OTHER
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
     """The statistics of a set of events.
 
-    `total` is in the metric's units. `sum`, `min`, `max` and `last_value` are exact stored integers, in the
+    `total` is in the metric's units. `sum`, `min`, `max` and `last_value` are exact scaled integers, in the
     same scale as `Event.value`.
     """
 
@@ -164,22 +164,22 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sum(self) -> int:
-        """The sum of the events' values, as a stored integer."""
+        """The sum of the events' values, as a scaled integer."""
         return self.value.sum
 
     @property
     def min(self) -> int | None:
-        """The smallest value, as a stored integer; None if there are no events."""
+        """The smallest value, as a scaled integer; None if there are no events."""
         return self.value.min
 
     @property
     def max(self) -> int | None:
-        """The largest value, as a stored integer; None if there are no events."""
+        """The largest value, as a scaled integer; None if there are no events."""
         return self.value.max
 
     @property
     def last_value(self) -> int | None:
-        """The latest event's value, as a stored integer; None if there are no events."""
+        """The latest event's value, as a scaled integer; None if there are no events."""
         return self.value.last_value
 
     @property
@@ -239,7 +239,7 @@ class StoredEvent(msgspec.Struct, frozen=True, kw_only=True):
     account_id: int
     account: str  # the account's name, or its number as text
     metric_code: str
-    value: int | str  # the stored integer, or a string for COUNT_UNIQUE of strings
+    value: int | str  # the scaled integer, or a string for COUNT_UNIQUE of strings
     timestamp_ns: int  # the event time, in nanoseconds since the Unix epoch
     stored_at_ns: int  # the append time, in nanoseconds since the Unix epoch
     operation_type: OperationType
@@ -306,9 +306,9 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the account's name, or its number as text
     metric_code: str
     threshold_code: str
-    threshold_value: int  # as a stored integer
+    threshold_value: int  # as a scaled integer
     period: Period  # the period in which the threshold was crossed
-    value_at_cross: int  # the total after the event that crossed the threshold, as a stored integer
+    value_at_cross: int  # the total after the event that crossed the threshold, as a scaled integer
     first_multiple: int  # the first multiple of `threshold_value` that the event crossed; 1 unless recurring
     last_multiple: int  # the last multiple that the event crossed
     triggered_at: dt.datetime  # when the event was stored

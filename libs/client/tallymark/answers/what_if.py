@@ -1,6 +1,6 @@
 """The result types of `plans.what_if`, and their conversion from wire messages.
 
-Amounts are stored integers, as in `grant`.
+Amounts are scaled integers, as in `grant`.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
     into_id: int
     is_joined: bool  # False if the accounts were separated again
     changed_at: dt.datetime  # when the accounts were joined or separated
-    # By feature, the credits that this change moved, as stored integers; None while they are still moving.
+    # By feature, the credits that this change moved, as scaled integers; None while they are still moving.
     credits: dict[str, int] | None
 
 

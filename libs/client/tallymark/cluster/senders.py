@@ -77,7 +77,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     created_at: dt.datetime
     ledger_code: str  # the code of the metric that holds the sender's report log
     report_time: str  # whether reports are stamped with the "end" or the "start" of their hour
-    in_units: bool = False  # whether reports have decimal values, rather than stored integers
+    in_units: bool = False  # whether reports have decimal values, rather than scaled integers
     paused: str  # why the sender is paused; "" if it is running
     last_error: str  # "" if the endpoint accepted the last report
     owner: str  # the alerts instance that runs the sender
@@ -159,7 +159,7 @@ class AsyncSenders:
             start: report usage from the start of the hour that contains this instant; None means now.
             report_time: "end" stamps reports with the last second of their hour, "start" with the first. None
                 keeps an existing sender's setting, and means "end" for a new sender.
-            in_units: report decimal values to Stripe, such as 12.5. Otherwise Stripe receives stored
+            in_units: report decimal values to Stripe, such as 12.5. Otherwise Stripe receives scaled
                 integers: 1250 with two decimals. The choice can't change for a meter, because the meter's
                 price depends on it.
             timeout: in seconds, including retries.
@@ -191,7 +191,7 @@ class AsyncSenders:
         if in_units and not made.in_units and made.kind == "stripe":
             await self.delete(made.id, timeout=timeout)
             raise ServerError(
-                "the service is of an earlier release, which reports only stored integers: upgrade it first"
+                "the service is of an earlier release, which reports only scaled integers: upgrade it first"
             )
         if report_time and made.report_time != report_time:
             raise ServerError(

@@ -34,7 +34,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Set an account's level, such as stored gigabytes, and return the resulting change as a stored integer.
+        """Set an account's level, such as stored gigabytes, and return the resulting change as a scaled integer.
 
         Use this when you know the new level rather than the change. The level applies until the account's
         next level with the same dimension values; changes sent as events count on top of it. If two levels
@@ -44,7 +44,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         Args:
             account_id: the account's name or number.
             metric_code: a TIME_SUM or TIME_AVERAGE metric.
-            level: a stored integer, like an event's value: 120_500 for 120.5 with three decimals.
+            level: a scaled integer, like an event's value: 120_500 for 120.5 with three decimals.
             timestamp: when the level takes effect; None means now.
             properties: dimension values. Each combination has its own level.
             timeout: in seconds, including retries.
@@ -114,7 +114,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         """Atomically void an event and store a corrected event in its place. Return the original as `Voided`.
 
         The new event keeps the original's `value`, `timestamp` and `properties` unless they are given.
-        `value` is a stored integer. `properties` is merged into the original's, and a value of None removes
+        `value` is a scaled integer. `properties` is merged into the original's, and a value of None removes
         that property. The other arguments and the errors are as for `void`. A voided event can't be amended:
         send a new event instead.
         """

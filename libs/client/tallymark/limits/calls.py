@@ -65,7 +65,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            amount: a stored integer, with the decimals of the feature's metrics and those of its unit: five
+            amount: a scaled integer, with the decimals of the feature's metrics and those of its unit: five
                 dollars are `scale(5, 9)`. None means unlimited.
             id: an idempotency key that never expires: the grant is made only once. With None, each call makes
                 a new grant.

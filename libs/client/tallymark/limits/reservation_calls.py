@@ -91,7 +91,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         Args:
             account: the account's name or number.
             feature: the feature's code.
-            amount: the most that the block expects to use, as a stored integer.
+            amount: the most that the block expects to use, as a scaled integer.
             id: the reservation's id; None generates an id.
             seconds: how long until the reservation expires.
             properties: those of the usage, such as its member. Caps count the reservation by them.
@@ -190,7 +190,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
             account: the account's name or number.
             feature: the feature's code.
             id: the reservation's id.
-            used: by metric code, the stored integer value for a SUM metric, or the number of events for a
+            used: by metric code, the scaled integer value for a SUM metric, or the number of events for a
                 COUNT metric.
             properties: the properties of the usage events, such as the model that determines the rate.
             timestamp: when the usage happened, as in `Event`; None means now.

@@ -86,7 +86,7 @@ class AsyncReservation:
         Usage that is reported after the exit counts too: it goes into the client's queue at once.
 
         Args:
-            used: by metric code, the stored integer value for a SUM metric, or the number of events for a
+            used: by metric code, the scaled integer value for a SUM metric, or the number of events for a
                 COUNT metric.
             properties: the properties of the usage events, besides those of the reservation.
 

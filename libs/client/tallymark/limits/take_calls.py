@@ -85,7 +85,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
         Args:
             account: the account's name or number.
             metric_code: a COUNT or SUM metric that draws on a feature.
-            value: the event's value, as a non-negative stored integer.
+            value: the event's value, as a non-negative scaled integer.
             id: the event's id. A retry with the id of a stored event is allowed, and takes nothing more.
             timestamp: as in `Event`. If a queue may redeliver the job, pass the job's own time.
             properties: the event's properties.

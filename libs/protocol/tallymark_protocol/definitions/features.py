@@ -354,7 +354,7 @@ def check_amount(amount: int | None) -> None:
     if amount is not None and (type(amount) is not int or not 0 <= amount <= limits.VALUE_MAX):
         raise InvalidRequestError(
             f"an amount must be a whole number from 0 to 2^63-1, not {amount!r:.40}: "
-            "for a feature with decimals, such as dollars, it is the stored integer that `scale(amount, "
+            "for a feature with decimals, such as dollars, it is the scaled integer that `scale(amount, "
             "decimals)` returns"
         )
 

@@ -20,7 +20,7 @@ class SenderCreate(Message, frozen=True, tag="sender_create"):
     start_ns: int = 0  # 0: from now on
     as_of: int = 0
     report_time: str = ""  # which second of an hour reports carry: "start" or "end"; "": as before, or "end"
-    in_units: bool = False  # whether Stripe gets decimal values, rather than stored integers
+    in_units: bool = False  # whether Stripe gets decimal values, rather than scaled integers
 
 
 class SenderList(Message, frozen=True, tag="sender_list"):

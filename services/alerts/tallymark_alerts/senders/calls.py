@@ -173,7 +173,7 @@ class SenderCalls:
             await self._check_no_unit_decimals(reported_metric(call.metric_code))
         if earlier is not None and is_in_units(earlier.schema) != sends_units:
             raise InvalidRequestError(
-                f"{event_name!r} has received {'stored integers' if sends_units else 'values in units'}, and "
+                f"{event_name!r} has received {'scaled integers' if sends_units else 'values in units'}, and "
                 "its price fits those: "
                 f"{'omit' if sends_units else 'set'} in_units, or report to a meter with another event name"
             )
@@ -237,7 +237,7 @@ class SenderCalls:
         item = await self._coordinator.get(feature_key(MetricKind.OVERAGE.name_in(code)))
         if item is not None and (unit := feature_of(item).feature.unit) is not None and unit.decimals:
             raise InvalidRequestError(
-                f"a stored integer of {code!r} is a tiny fraction of 1 {unit.name}: set in_units, and price "
+                f"a scaled integer of {code!r} is a tiny fraction of 1 {unit.name}: set in_units, and price "
                 f"the meter for 1 {unit.name}"
             )
 

@@ -46,7 +46,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     report_time: str = "end"  # which second of an hour its reports carry
     retried_ns: int = 0  # when accounts that Stripe had refused were to be tried again
     is_over_time: bool = False  # whether the metric's totals are amount times time
-    # Whether Stripe gets the metric's units. Else it gets stored integers.
+    # Whether Stripe gets the metric's units. Else it gets scaled integers.
     sends_units: bool = False
 
     @property

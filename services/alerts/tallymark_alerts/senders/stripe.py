@@ -50,7 +50,7 @@ class _Body(msgspec.Struct):
 
 
 def request(report: Report, *, event_name: str, key: str, decimals: int = 0) -> tuple[dict[str, str], bytes]:
-    """Return the headers and the body of a report, whose amount is a stored integer with `decimals`."""
+    """Return the headers and the body of a report, whose amount is a scaled integer with `decimals`."""
     fields = {
         "event_name": event_name,
         "identifier": report.identifier,

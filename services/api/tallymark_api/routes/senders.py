@@ -36,7 +36,7 @@ class NewSender(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         None
     )
     in_units: Annotated[
-        bool, Meta(description="Report decimal values to Stripe, rather than stored integers.")
+        bool, Meta(description="Report decimal values to Stripe, rather than scaled integers.")
     ] = False
     report_time: Annotated[
         ReportTime | None,

@@ -142,7 +142,7 @@ class Credit(msgspec.Struct, frozen=True, array_like=True):
 
     price: str
     feature: str
-    amount: int  # a stored integer, before refunds
+    amount: int  # a scaled integer, before refunds
     expires_ns: int | None
 
 

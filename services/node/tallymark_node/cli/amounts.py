@@ -58,7 +58,7 @@ async def unit_names(client: AsyncClient) -> dict[str, str]:
 
 
 def parse_amount(text: str, measure: Measure) -> int | None:
-    """Return an amount of a feature as a stored whole number; None for `unlimited`.
+    """Return an amount of a feature as a scaled integer; None for `unlimited`.
 
     A currency's symbol may precede the number.
     """

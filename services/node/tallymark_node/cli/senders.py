@@ -56,7 +56,7 @@ def senders() -> None:
 @click.option(
     "--in-units",
     is_flag=True,
-    help="Report decimal values to Stripe, such as 12.5, rather than stored integers.",
+    help="Report decimal values to Stripe, such as 12.5, rather than scaled integers.",
 )
 @click.option(
     "--report-time",

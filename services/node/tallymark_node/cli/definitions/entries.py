@@ -54,7 +54,7 @@ class SenderEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     name: Annotated[str, Meta(description="Tells apart senders that are otherwise equal.")] = ""
     accounts: Annotated[list[str | int], _ACCOUNTS] = []
     report_time: ReportTime = "end"
-    in_units: Annotated[bool, Meta(description="Report decimal values to Stripe, not stored integers.")] = (
+    in_units: Annotated[bool, Meta(description="Report decimal values to Stripe, not scaled integers.")] = (
         False
     )
     secret_env: Annotated[str, _VARIABLE] | None = None
@@ -92,7 +92,7 @@ class FileDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 class Definitions(msgspec.Struct, frozen=True, kw_only=True):
-    """Metrics, features and plans by code, with amounts as stored integers."""
+    """Metrics, features and plans by code, with amounts as scaled integers."""
 
     metrics: dict[str, MetricSchema] = {}  # without internal metrics
     features: dict[str, Feature] = {}
