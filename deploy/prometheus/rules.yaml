@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/reference/operations.md says what to do for each. Scrape all roles, every 15 seconds or more
+# Alert rules for Prometheus. docs/reference/monitoring.md says what to do for each. Scrape all roles, every 15 seconds or more
 # often, and adapt thresholds that depend on your machines.
 groups:
   - name: tallymark

@@ -57,7 +57,7 @@ def test_the_deployment_page_lists_the_variables_of_the_compose_file() -> None:
 def test_every_alert_rule_is_documented_and_uses_existing_telemetry() -> None:
     """A rule with a misspelt name would never raise an alert."""
     rules = (ROOT / "deploy" / "prometheus" / "rules.yaml").read_text(encoding="utf-8")
-    page = (ROOT / "docs/reference/operations.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     alerts = re.findall(r"- alert: (\w+)\n +expr: (.+)", rules)
     assert len(alerts) == rules.count("alert: ")
     rows = "".join(line.split("|")[1] for line in page.splitlines() if line.startswith("| `"))
