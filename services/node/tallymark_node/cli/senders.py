@@ -185,7 +185,8 @@ async def show(options: Options, sender_id: str) -> int | None:
         (
             sender.uninvoiced,
             (
-                f"reported, but on no invoice: invoice it by hand; the metric {sender.uninvoiced_code} has each "
+                f"reported, but on no invoice: invoice it by hand; the metric {sender.uninvoiced_code} has "
+                "each "
                 "account's amount"
             ),
         ),
