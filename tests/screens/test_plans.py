@@ -230,7 +230,7 @@ async def test_a_customer_sees_the_plan_and_a_key_is_offered_only_what_it_may_do
         ("both", [*offers], every),
     ):
         secret = (await client.keys.create(name, ["read", *rights])).secret
-        await page.run(f"import('/screens/api.js').then(({{ key }}) => key.set({json.dumps(secret)}))")
+        await page.run(f"import('/screens/common/api.js').then(({{ key }}) => key.set({json.dumps(secret)}))")
         found = set()
         for screen in ("plans", "plans/pro", "accounts/acme"):
             await page.go(f"{base}#/{screen}")
@@ -239,7 +239,8 @@ async def test_a_customer_sees_the_plan_and_a_key_is_offered_only_what_it_may_do
     assert "refused" not in (await page.go(f"{base}#/log"))
     assert [one.kind async for one in client.operations.list(key="both")] == []
     token = await page.run(
-        "import('/screens/api.js').then(({ ask }) => ask('/v1/tokens', {}, { method: 'POST', document: { "
+        "import('/screens/common/api.js').then(({ ask }) => ask('/v1/tokens', {}, { method: 'POST', "
+        "document: { "
         "account: 'acme' } }))"
     )
     await page.load(f"{base}customer#token={token['token']}&features=api&lang=en")

@@ -21,7 +21,9 @@ def test_the_header_has_every_aggregation_under_its_number():
 
 
 def test_the_screens_have_a_unit_for_every_aggregation():
-    [units] = found(r"export const UNITS = \{([^}]*)\}", "services/api/tallymark_api/screens/usage.js")
+    [units] = found(
+        r"export const UNITS = \{([^}]*)\}", "services/api/tallymark_api/screens/metering/usage.js"
+    )
     assert tuple(re.findall(r"(\w+): ", units)) == AGGREGATION_NAMES
 
 

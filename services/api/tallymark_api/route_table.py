@@ -10,43 +10,35 @@ from tallymark_api.compat.lago import usage as lago_usage
 from tallymark_api.compat.openmeter import events as openmeter_events
 from tallymark_api.compat.openmeter import meters, queries, subjects
 from tallymark_api.requests.route import Route
-from tallymark_api.routes import (
-    accounts,
-    alerts,
-    bills,
+from tallymark_api.routes.admin import clock, cluster, keys, operations
+from tallymark_api.routes.alerting import alerts, latest, webhooks
+from tallymark_api.routes.allowances import (
     caps,
-    changes,
-    clock,
-    cluster,
-    corrections,
     customer_view,
     customers,
     entitlements,
+    feature_usage,
+    features,
+    grants,
+    model_calls,
+    plans,
+    shares,
+    subscriptions,
+    takes,
+)
+from tallymark_api.routes.billing import bills, corrections, exports, senders, stripe, voids
+from tallymark_api.routes.metering import (
+    accounts,
+    changes,
     erasures,
     event_lists,
     events,
-    exports,
-    feature_usage,
-    features,
     files,
-    grants,
     joins,
-    keys,
-    latest,
     levels,
     loads,
     metrics,
-    model_calls,
-    operations,
-    plans,
-    senders,
-    shares,
-    stripe,
-    subscriptions,
-    takes,
     usage,
-    voids,
-    webhooks,
 )
 from tallymark_api.routes.otlp import endpoints as otlp_routes
 

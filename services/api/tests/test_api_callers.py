@@ -11,7 +11,7 @@ import pytest
 
 from tallymark import AsyncClient, Client, Event, MetricSchema
 from tallymark_api import limits
-from tallymark_api.routes import events as events_route
+from tallymark_api.routes.metering import events as events_route
 from tallymark_api.server.executor import Executor
 from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_framing.addresses import split_address

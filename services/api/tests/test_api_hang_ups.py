@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from tallymark_api.requests.route import Reading
-from tallymark_api.routes.events import SentEvents
+from tallymark_api.routes.metering.events import SentEvents
 from tallymark_api.server.connection import HttpConnection
 
 pytestmark = pytest.mark.ci
@@ -70,7 +70,7 @@ def send(api, path, body, length=None):
     [
         ("/v1/files", "tallymark_api.uploads.worker_pool.FileReader.ask", "cancelled"),
         ("/v1/metrics/x/loads/y/apply", "tallymark.loads.AsyncLoads.get", "cancelled"),
-        ("/v1/events", "tallymark_api.routes.events._read", "finished"),
+        ("/v1/events", "tallymark_api.routes.metering.events._read", "finished"),
     ],
 )
 def test_a_request_ends_with_its_client_unless_its_events_would_be_lost(

@@ -11,7 +11,7 @@ from tallymark import Client, Event, InvalidRequestError, MetricSchema, Receipt
 from tallymark.answers.failures import ingest_error
 from tallymark_api.otlp.state import OtlpMemory
 from tallymark_api.requests.route import ApiContext, Call
-from tallymark_api.routes.events import read, store
+from tallymark_api.routes.metering.events import read, store
 from tallymark_documents.problems import ProblemError
 from tallymark_runtime.system.clock import RealClock
 

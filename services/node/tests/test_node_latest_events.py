@@ -20,7 +20,7 @@ from tallymark import (
     NotAllowedError,
     Reason,
 )
-from tallymark_api.routes import changes
+from tallymark_api.routes.metering import changes
 from tallymark_protocol import limits
 
 ADMIN = "an administrator's key for tests"

@@ -6,7 +6,8 @@ from typing import Final
 
 from tallymark_protocol.values.scale import in_units
 
-# By currency, its symbol and the decimals that it always shows. `screens/format.js` has the same table.
+# By currency, its symbol and the decimals that it always shows. `screens/common/format.js` has the same
+# table.
 _CURRENCIES: Final = {"USD": ("$", 2), "EUR": ("€", 2), "GBP": ("£", 2), "JPY": ("¥", 0)}
 
 

@@ -6,10 +6,12 @@ through text. Only the customer's page can be framed by other sites, and only if
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Sequence
 from graphlib import TopologicalSorter
 from importlib import resources
+from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +26,7 @@ _PATHS: Final = {"index.html": "/", "customer.html": "/customer"}
 _SCRIPTS: Final = {"index.html": "main.js", "customer.html": "customer.js"}
 _MODULES: Final = b"<!-- MODULES -->"
 _TEST_CLOCK: Final = b'<meta name="test-clock">\n'
-_IMPORT: Final = re.compile(rb'^import .* from "\./([a-z]+\.js)";$', re.MULTILINE)
+_IMPORT: Final = re.compile(rb'^import .* from "(\.[a-z./]+\.js)";$', re.MULTILINE)
 _TYPES: Final = {
     "html": "text/html",
     "css": "text/css",
@@ -48,10 +50,7 @@ def screen_files(
     Raises:
         InvalidRequestError: the picture can't be read.
     """
-    folder = resources.files("tallymark_api").joinpath("screens")
-    contents = {
-        file.name: file.read_bytes() for file in folder.iterdir() if file.name.rpartition(".")[2] in _TYPES
-    }
+    contents = _read(resources.files("tallymark_api").joinpath("screens"))
     brand = [
         f":root {{ --tallymark-accent: {color}; }}" if color else "",
         '.logo { content: url("/screens/logo"); display: block; }' if logo else "",
@@ -70,14 +69,30 @@ def screen_files(
     return found
 
 
+def _read(folder: Traversable, prefix: str = "") -> dict[str, bytes]:
+    """Return the contents of the files below a folder, by their relative paths."""
+    contents: dict[str, bytes] = {}
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            contents |= _read(entry, f"{prefix}{entry.name}/")
+        elif entry.name.rpartition(".")[2] in _TYPES:
+            contents[prefix + entry.name] = entry.read_bytes()
+    return contents
+
+
+def _imports(path: str, module: bytes) -> list[str]:
+    """Return the paths of the modules that the module at `path` imports."""
+    folder = posixpath.dirname(path)
+    return [posixpath.normpath(posixpath.join(folder, found.decode())) for found in _IMPORT.findall(module)]
+
+
 def _component() -> bytes:
     """Return the modules of the usage component as one script, each behind the modules that it imports.
 
     A page then needs one request, and never mixes the modules of two releases.
     """
-    folder = resources.files("tallymark_api").joinpath("component")
-    modules = {file.name: file.read_bytes() for file in folder.iterdir() if file.name.endswith(".js")}
-    imports = {name: [*map(bytes.decode, _IMPORT.findall(modules[name]))] for name in sorted(modules)}
+    modules = _read(resources.files("tallymark_api").joinpath("component"))
+    imports = {name: _imports(name, modules[name]) for name in sorted(modules)}
     return b"\n".join(_IMPORT.sub(b"", modules[name]) for name in TopologicalSorter(imports).static_order())
 
 
@@ -95,15 +110,13 @@ def _picture(path: Path) -> tuple[str, bytes]:
 
 
 def _preloads(contents: dict[str, bytes], script: str) -> bytes:
-    """Return links to the modules that a script imports, and behind them to the screens that it may import later.
+    """Return preload links for the modules that a script imports, then for the screens that it may import.
 
-    A browser that met the modules one after the other would wait for each.
+    Without the links a browser would discover the modules one after the other, and wait for each.
     """
     needed = [script]
     for name in needed:  # the list grows
-        needed += [
-            found for found in map(bytes.decode, _IMPORT.findall(contents[name])) if found not in needed
-        ]
+        needed += [found for found in _imports(name, contents[name]) if found not in needed]
     if b"await import(" in contents[script]:
         needed += sorted({name for name in contents if name.endswith(".js")} - {*needed, *_SCRIPTS.values()})
     return "\n".join(f'<link rel="modulepreload" href="/screens/{name}">' for name in needed[1:]).encode()

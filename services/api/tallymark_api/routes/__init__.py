@@ -1,1 +1,1 @@
-"""The routes of the API: one module for each resource."""
+"""The routes of the API: one subpackage for each subject, and one module for each resource."""

@@ -1,10 +1,10 @@
 // The frame around all screens: the URL selects the screen, and the header links to the others.
 
-import { allFeatures, allMetrics, allPlans, forget, isUnknown, key, namesLike } from "./api.js";
-import { address, h } from "./elements.js";
-import { showFreshness } from "./freshness.js";
-import { forgetNames } from "./names.js";
-import { allLoaded, leave, renewAll } from "./parts.js";
+import { allFeatures, allMetrics, allPlans, forget, isUnknown, key, namesLike } from "./common/api.js";
+import { address, h } from "./common/elements.js";
+import { showFreshness } from "./common/freshness.js";
+import { forgetNames } from "./common/names.js";
+import { allLoaded, leave, renewAll } from "./common/parts.js";
 
 const NAMES = [
   [["overview", "Overview"], ["customers", "Customers"], ["bills", "Bills"], ["log", "Events"], ["alerts", "Alerts"]],
@@ -16,26 +16,26 @@ const LIVE_MS = 1_000;
 
 /** The screens: the parts of the address, where null stands for any text; the module; its function. The frame needs none of the modules. */
 const SCREENS = [
-  [["overview"], "overview", "overview"],
-  [["metrics", null], "metrics", "metric"],
-  [["accounts", null], "accounts", "account"],
-  [["accounts", null, null], "accounts", "accountMetric"],
-  [["bills"], "bills", "bills"],
-  [["bills", null], "bills", "bill"],
-  [["alerts"], "alerts", "alerts"],
-  [["webhooks"], "webhooks", "webhooks"],
-  [["webhooks", null], "webhooks", "webhook"],
-  [["senders"], "senders", "senders"],
-  [["senders", null], "senders", "sender"],
-  [["operations"], "operations", "operations"],
-  [["keys"], "keys", "keys"],
-  [["events"], "events", "events"],
-  [["log"], "log", "log"],
-  [["customers"], "customers", "customers"],
-  [["plans"], "plans", "plans"],
-  [["plans", null], "plans", "plan"],
-  [["files"], "files", "files"],
-  [["cluster"], "cluster", "cluster"],
+  [["overview"], "metering/overview", "overview"],
+  [["metrics", null], "metering/metrics", "metric"],
+  [["accounts", null], "metering/accounts", "account"],
+  [["accounts", null, null], "metering/accounts", "accountMetric"],
+  [["bills"], "billing/bills", "bills"],
+  [["bills", null], "billing/bills", "bill"],
+  [["alerts"], "alerting/alerts", "alerts"],
+  [["webhooks"], "alerting/webhooks", "webhooks"],
+  [["webhooks", null], "alerting/webhooks", "webhook"],
+  [["senders"], "billing/senders", "senders"],
+  [["senders", null], "billing/senders", "sender"],
+  [["operations"], "admin/operations", "operations"],
+  [["keys"], "admin/keys", "keys"],
+  [["events"], "metering/events", "events"],
+  [["log"], "metering/log", "log"],
+  [["customers"], "metering/customers", "customers"],
+  [["plans"], "allowances/plans", "plans"],
+  [["plans", null], "allowances/plans", "plan"],
+  [["files"], "metering/files", "files"],
+  [["cluster"], "admin/cluster", "cluster"],
 ];
 
 let shown = 0; // grows with each screen, so that a late answer doesn't replace a newer one

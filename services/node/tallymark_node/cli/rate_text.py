@@ -66,7 +66,7 @@ def _extremes(draw: Draw) -> tuple[int, int]:
 def _quantity(draw: Draw, unit: Unit) -> tuple[int, str]:
     """Return for how many of a metric's units a draw's prices are shown, and the words for that.
 
-    `screens/features.js` has the same rule.
+    `screens/allowances/features.js` has the same rule.
     """
     _, highest = _extremes(draw)
     if not highest or highest * 100 >= 10**unit.decimals:

@@ -14,9 +14,9 @@ import msgspec
 from tallymark import InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Route
-from tallymark_api.routes.events import SENDERS
-from tallymark_api.routes.events import read as read_events
-from tallymark_api.routes.events import store as store_events
+from tallymark_api.routes.metering.events import SENDERS
+from tallymark_api.routes.metering.events import read as read_events
+from tallymark_api.routes.metering.events import store as store_events
 from tallymark_documents.cloud_events import BATCH
 from tallymark_documents.json_size import check_event_values
 from tallymark_documents.problems import ProblemError

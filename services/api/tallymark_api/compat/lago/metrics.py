@@ -31,7 +31,7 @@ from tallymark_api.requests.route import (
     metric_in_path,
     nothing,
 )
-from tallymark_api.routes.metrics import created, delete_metric
+from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.rules.access import Right
 from tallymark_runtime.auth.delegation import with_right_to_read

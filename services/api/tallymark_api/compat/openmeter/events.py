@@ -15,8 +15,8 @@ from tallymark_api.compat.lago.events import read as read_of_lago
 from tallymark_api.compat.lago.events import store as store_of_lago
 from tallymark_api.requests.event_bodies import LINES
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Route
-from tallymark_api.routes.events import SENDERS, store
-from tallymark_api.routes.events import read as read_events
+from tallymark_api.routes.metering.events import SENDERS, store
+from tallymark_api.routes.metering.events import read as read_events
 from tallymark_documents.cloud_events import BATCH, ONE
 from tallymark_documents.problems import ProblemError
 

@@ -25,7 +25,7 @@ from tallymark import (
 from tallymark_api import limits
 from tallymark_api.compat.backfills import DECIMALS, fill, source_of, with_history
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
-from tallymark_api.routes.metrics import created, delete_metric
+from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.rules.access import Right
 from tallymark_runtime.auth.delegation import with_right_to_read

@@ -12,7 +12,7 @@ from tallymark_api.otlp.model_calls import SPAN_TOKENS, USAGE_PATHS, Children, S
 from tallymark_api.otlp.points import Form, Point, instruments_of, spans_of
 from tallymark_api.otlp.warnings import Notes
 from tallymark_api.requests.route import ApiContext, Call, Reading
-from tallymark_api.routes.events import Reader, SentEvents
+from tallymark_api.routes.metering.events import Reader, SentEvents
 from tallymark_api.routes.otlp.levels import Levels
 from tallymark_documents import values
 from tallymark_documents.problems import RefusedEvent

@@ -1,0 +1,1 @@
+"""The routes for operators: keys, the cluster, operations and the test clock."""

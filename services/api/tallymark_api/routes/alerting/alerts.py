@@ -1,0 +1,90 @@
+"""`GET /v1/alerts`: lists raised alerts, page by page."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from tallymark import Alert
+from tallymark_api import limits
+from tallymark_api.requests.cursors import positions_of, text_of_positions
+from tallymark_api.requests.periods import listed_range
+from tallymark_api.requests.route import Answer, ApiContext, Call, Route
+from tallymark_api.routes.metering.event_lists import CURSOR, READING, is_short_page, shown_decimals
+from tallymark_documents import values
+from tallymark_documents.periods import PeriodParams, interval
+from tallymark_documents.usage import AlertOut, Alerts
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+
+
+class AlertParams(PeriodParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/alerts`."""
+
+    account: str | None = None
+    metric: str | None = None
+    cursor: Annotated[str, CURSOR] = ""
+    limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
+    whole: values.Whole = "false"
+
+
+async def list_alerts(context: ApiContext, call: Call) -> Answer:
+    """Return a page of alerts."""
+    params: AlertParams = call.params
+    account = None if params.account is None else values.account(params.account)
+    period = await listed_range(context.client, params, params.metric, account)
+    page = await context.client.list_alerts(
+        account,
+        since=positions_of(params.cursor),
+        metric_code=params.metric,
+        start=None if period is None else rfc3339(period.start_ns),
+        end=None if period is None else rfc3339(period.end_ns),
+        limit=params.limit,
+        timeout=limits.CALL_SECONDS,
+    )
+    decimals = await shown_decimals(context, params.whole, {alert.metric_code for alert in page})
+    return Answer(
+        200, Alerts([alert_out(alert, decimals) for alert in page], text_of_positions(page.next), page.more)
+    )
+
+
+def alert_out(alert: Alert, decimals: dict[str, int | None]) -> AlertOut:
+    """Return an alert as documents have it."""
+    places = decimals.get(alert.metric_code)
+    of_feature: dict[str, Any] = {}
+    if alert.feature is not None:
+        amounts = {"used": alert.used, "included": alert.included, "left": alert.left}
+        of_feature = {"feature": alert.feature} | {
+            name: values.shown_amount(amount, places) for name, amount in amounts.items()
+        }
+    if alert.cap is not None:
+        of_feature |= {"cap": alert.cap, "cap_value": alert.cap_value}
+    if alert.runs_out_at is not None:
+        of_feature["runs_out_at"] = values.shown_instant(alert.runs_out_at)
+    return AlertOut(
+        id=alert.id,
+        account=alert.account,
+        metric=alert.metric_code,
+        threshold=alert.threshold_code,
+        threshold_value=values.shown(alert.threshold_value, places),
+        value=values.shown(alert.value_at_cross, places),
+        period=interval(alert.period),
+        triggered_at=rfc3339(to_ns(alert.triggered_at)),
+        **of_feature,
+    )
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/alerts",
+        "Read alerts",
+        list_alerts,
+        {200: Alerts},
+        READING,
+        params=AlertParams,
+        is_short=is_short_page,
+        description="Returns the alerts raised in the period (default: all time). Each account's alerts are in the order they were "
+        "raised. A page may be empty and still have `more`.",
+    ),
+]

@@ -1,0 +1,130 @@
+"""`GET /v1/events/latest` and `GET /v1/alerts/latest`: the newest events and alerts, for live views."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Reason
+from tallymark_api import limits
+from tallymark_api.otlp.warnings import TelemetryNote
+from tallymark_api.requests.rejections import RefusedRequest
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.routes.alerting.alerts import alert_out
+from tallymark_api.routes.metering.event_lists import READING, decimals_of, event_out
+from tallymark_api.routes.metering.events import code_of
+from tallymark_documents import values
+from tallymark_documents.usage import AlertOut, EventOut
+from tallymark_protocol.limits import LATEST_EVENTS_MAX, LATEST_REACH
+from tallymark_protocol.rules.access import Right
+
+
+class LatestParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/events/latest`."""
+
+    account: str | None = None
+    metric: str | None = None
+    id: Annotated[str | None, Meta(description="Only events with this id.")] = None
+    refused: Annotated[Literal["true", "false"], Meta(description="Only events that were not stored.")] = (
+        "false"
+    )
+    limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
+
+
+class Arrival(msgspec.Struct, frozen=True):
+    """An event that has reached the log."""
+
+    event: EventOut
+    outcome: Annotated[
+        str, Meta(description="`accepted`, `duplicate`, or the code of a refusal, such as `period_sealed`.")
+    ]
+    detail: str
+
+
+class Latest(msgspec.Struct, frozen=True):
+    """The latest events, the newest first."""
+
+    events: list[Arrival]
+    requests: Annotated[
+        list[RefusedRequest],
+        Meta(
+            description="Requests and events that this instance refused in the last 15 minutes, before they reached the log. Empty if "
+            "`account` or `metric` is given."
+        ),
+    ]
+    telemetry: Annotated[
+        list[TelemetryNote],
+        Meta(
+            description="OpenTelemetry points of the last day that this instance didn't count, or may have miscounted. Empty if "
+            "`account` or `metric` is given."
+        ),
+    ]
+
+
+async def latest(context: ApiContext, call: Call) -> Answer:
+    """Return the newest events."""
+    params: LatestParams = call.params
+    found = await context.client.latest_events(
+        None if params.account is None else values.account(params.account),
+        metric_code=params.metric,
+        only_refused=params.refused == "true",
+        id=params.id,
+        limit=params.limit,
+        timeout=limits.CALL_SECONDS,
+    )
+    decimals = await decimals_of(
+        context, {one.event.metric_code for one in found if one.reason not in _WITHOUT_METRIC}
+    )
+    events = [Arrival(event_out(one.event, decimals), code_of(one.reason), one.message) for one in found]
+    if params.account is not None or params.metric is not None:  # only a key for all may ask without both
+        return Answer(200, Latest(events, [], []))
+    now_ns = context.now_ns()
+    requests = context.refused.latest(now_ns) if context.refused else []
+    if params.id is not None:
+        return Answer(200, Latest(events, [one for one in requests if one.id == params.id], []))
+    return Answer(200, Latest(events, requests, context.otlp.notes.latest(now_ns)))
+
+
+class LatestAlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/alerts/latest`."""
+
+    limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
+
+
+class LatestAlerts(msgspec.Struct, frozen=True):
+    """The latest alerts, the newest first."""
+
+    alerts: list[AlertOut]
+
+
+async def latest_alerts(context: ApiContext, call: Call) -> Answer:
+    """Return the newest alerts of all accounts."""
+    found = await context.client.latest_alerts(limit=call.params.limit, timeout=limits.CALL_SECONDS)
+    decimals = await decimals_of(context, {alert.metric_code for alert in found})
+    return Answer(200, LatestAlerts([alert_out(alert, decimals) for alert in found]))
+
+
+_WITHOUT_METRIC = frozenset({Reason.UNKNOWN_METRIC, Reason.INVALID_METRIC_CODE})
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/events/latest",
+        "Read the latest events",
+        latest,
+        {200: Latest},
+        READING,
+        params=LatestParams,
+        description=f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each partition are searched.",
+    ),
+    Route(
+        "GET",
+        "/v1/alerts/latest",
+        "Read the latest alerts",
+        latest_alerts,
+        {200: LatestAlerts},
+        Permit((Right.READ,)),
+        params=LatestAlertParams,
+    ),
+]

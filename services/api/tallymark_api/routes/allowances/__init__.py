@@ -1,0 +1,1 @@
+"""The routes of what accounts may use: features, plans, subscriptions, grants, caps and takes."""

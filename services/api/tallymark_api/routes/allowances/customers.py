@@ -1,0 +1,178 @@
+"""`GET /v1/customers` and `GET /v1/entitlements/least`: lists of the accounts of a feature."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Customer
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.routes.allowances.entitlements import EntitlementDocument, entitlement_document
+from tallymark_api.routes.allowances.features import decimals_of
+from tallymark_api.routes.metering.changes import Search
+from tallymark_documents import values
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.limits import CUSTOMERS_PAGE_MAX
+from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.rules.access import Right
+from tallymark_protocol.rules.customers import ORDERS, REFUSAL_DAYS
+
+# An account's running month and the month before it end within so long of now.
+_REACH_NS: Final = 32 * 86_400 * 10**9
+_FLAGS: Final = {"true": True, "false": False, None: None}
+
+Flag = Literal["true", "false"] | None
+
+
+class CustomerParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/customers`."""
+
+    feature: str
+    order: Annotated[
+        str, Meta(description=f"One of {', '.join(ORDERS)}. With a `-` before it, the largest comes first.")
+    ] = "-share"
+    search: Search = ""
+    plan: Annotated[str, Meta(description="Only accounts on this base plan.")] = ""
+    min_share: Annotated[
+        str, Meta(pattern=r"^\d{1,9}(\.\d+)?$", description="The least share used, such as 0.8.")
+    ] = "0"
+    has_overage: Flag = None
+    was_refused: Annotated[Flag, Meta(description=f"In the last {REFUSAL_DAYS} days.")] = None
+    runs_out_before: Annotated[
+        str | None, Meta(description="Only accounts that have run out, or will before this instant.")
+    ] = None
+    allowed: Annotated[Flag, Meta(description="As in an entitlement.")] = None
+    used_since: Annotated[
+        str | None,
+        Meta(description="Only accounts with usage in a billing month that ends after this instant."),
+    ] = None
+    outgrown: Annotated[
+        Flag,
+        Meta(
+            description="Whether the account runs out within 30 days, or was refused or had overage in the last 30."
+        ),
+    ] = None
+    limit: Annotated[int, Meta(ge=0, le=CUSTOMERS_PAGE_MAX)] = 100
+    cursor: Annotated[str, Meta(description="From the previous page.")] = ""
+
+
+class CustomerDocument(EntitlementDocument, frozen=True, kw_only=True):
+    """An account's entitlement, with its plan and its refusals."""
+
+    plan: Annotated[str | None, Meta(description="The code of the base plan, or of the default plan.")]
+    plan_name: str
+    share: Annotated[
+        float | None, Meta(description="`total_used` divided by `amount`; null if that is unlimited or 0.")
+    ]
+    refusals: Annotated[int, Meta(description=f"In the last {REFUSAL_DAYS} days.")]
+    last_refused_at: str | None
+
+
+class CustomerDocuments(msgspec.Struct, frozen=True):
+    """A page of a feature's customers."""
+
+    rows: list[CustomerDocument]
+    total: Annotated[int, Meta(description="The number of accounts that meet the filters, on all pages.")]
+    cursor: Annotated[str | None, Meta(description="Fetches the next page; null on the last page.")]
+
+
+class LeastParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/entitlements/least`."""
+
+    feature: str
+    search: Search = ""
+    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX)] = 100
+
+
+class LeastLeft(msgspec.Struct, frozen=True):
+    """Accounts with their entitlements, ordered by the amount left, the smallest first."""
+
+    rows: list[EntitlementDocument]
+    accounts: Annotated[int, Meta(description="The total number of accounts, regardless of `limit`.")]
+    refused: Annotated[int, Meta(description="The number of accounts that would be refused now.")]
+
+
+async def list_customers(context: ApiContext, call: Call) -> Answer:
+    """Return a page of a feature's customers."""
+    params: CustomerParams = call.params
+    decimals = await decimals_of(context, params.feature)
+    page = await context.client.customers(
+        params.feature,
+        order=params.order,
+        search=params.search,
+        plan=params.plan or None,
+        min_share=float(params.min_share) or None,
+        has_overage=_FLAGS[params.has_overage],
+        was_refused=_FLAGS[params.was_refused],
+        runs_out_before=params.runs_out_before,
+        allowed=_FLAGS[params.allowed],
+        used_since=params.used_since,
+        outgrown=_FLAGS[params.outgrown],
+        limit=params.limit,
+        cursor=params.cursor or None,
+        timeout=limits.CALL_SECONDS,
+    )
+    rows = [_customer_document(context, params.feature, one, decimals) for one in page.rows]
+    return Answer(200, CustomerDocuments(rows, page.total, page.cursor))
+
+
+def _customer_document(
+    context: ApiContext, feature: str, found: Customer, decimals: int | None
+) -> CustomerDocument:
+    entitlement = entitlement_document(context, found.account, feature, found.entitlement, decimals)
+    return CustomerDocument(
+        **msgspec.structs.asdict(entitlement),
+        plan=found.plan,
+        plan_name=found.plan_name,
+        share=found.share,
+        refusals=found.refusals,
+        last_refused_at=values.shown_instant(found.last_refused_at),
+    )
+
+
+async def least_left(context: ApiContext, call: Call) -> Answer:
+    """Return the accounts that have used a feature lately, by what is left to them."""
+    params: LeastParams = call.params
+    decimals = await decimals_of(context, params.feature)
+    recent = partial(
+        context.client.customers,
+        params.feature,
+        search=params.search,
+        used_since=from_ns(context.now_ns() - _REACH_NS),
+        timeout=limits.CALL_SECONDS,
+    )
+    page, refused = await recent(order="left", limit=params.limit), await recent(allowed=False, limit=0)
+    rows = [
+        entitlement_document(context, one.account, params.feature, one.entitlement, decimals)
+        for one in page.rows
+    ]
+    return Answer(200, LeastLeft(rows, page.total, refused.total))
+
+
+_READING: Final = Permit((Right.READ,), metrics=lambda call: [grants_metric(call.params.feature)])
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/customers",
+        "List the customers of a feature",
+        list_customers,
+        {200: CustomerDocuments},
+        _READING,
+        params=CustomerParams,
+        description="Lists each account that has, or has used, the feature.",
+    ),
+    Route(
+        "GET",
+        "/v1/entitlements/least",
+        "List the accounts that have the least left of a feature",
+        least_left,
+        {200: LeastLeft},
+        _READING,
+        params=LeastParams,
+        description="Considers only accounts that used the feature in their current or previous billing month.",
+    ),
+]

@@ -1,0 +1,174 @@
+"""`/v1/grants`: create, change and list an account's grants."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from tallymark import NotFoundError
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
+from tallymark_api.routes.allowances.features import decimals_of
+from tallymark_documents import values
+from tallymark_documents.amounts import AMOUNT, amount_of
+from tallymark_documents.grants import GrantDocument, grant_document
+from tallymark_documents.plans import LIMIT, MAX_OVERAGE
+from tallymark_documents.usage import Account
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.model import Every, Limit
+from tallymark_protocol.rules.access import Right
+from tallymark_protocol.values.identifiers import decode_event_id, event_ids_named
+
+
+class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An amount that an account may use: one-time, or recurring every day, month or year from its start."""
+
+    account: Account
+    feature: str
+    amount: Annotated[Any, AMOUNT]
+    id: Annotated[str, Meta(description="Only one grant is ever created with this id.")]
+    every: Every | None = None
+    starts_at: Annotated[str, Meta(description="RFC 3339. Default: now.")] | None = None
+    expires_at: Annotated[str, Meta(description="RFC 3339. Default: never.")] | None = None
+    limit: Annotated[Limit, LIMIT] = "hard"
+    max_overage: Annotated[Any, MAX_OVERAGE] = None
+
+
+class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A change to a grant. Omitted fields keep their values."""
+
+    account: Account
+    feature: str
+    id: str
+    amount: Annotated[Any, AMOUNT] | UnsetType = UNSET
+    expires_at: Annotated[str | None, Meta(description="RFC 3339. Null: never.")] | UnsetType = UNSET
+    limit: Annotated[Limit, LIMIT] | None = None
+    max_overage: Annotated[Any, MAX_OVERAGE] = None
+
+
+class GrantMade(msgspec.Struct, frozen=True):
+    """A grant that is active, or starts later."""
+
+    granted: bool  # by this request; false: an earlier one had made this very grant
+
+
+class GrantDocuments(msgspec.Struct, frozen=True):
+    """An account's grants of a feature, the oldest first."""
+
+    grants: list[GrantDocument]
+
+
+class EntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/grants` and `/v1/refusals`."""
+
+    account: str
+    feature: str
+
+
+async def create_grant(context: ApiContext, call: Call) -> Answer:
+    """Make a grant; the same one again is no error."""
+    wanted: NewGrant = call.document
+    account = values.account(wanted.account)
+    decimals = await decimals_of(context, wanted.feature)
+    is_new = await context.client.grant(
+        account,
+        wanted.feature,
+        amount_of(wanted.amount, decimals),
+        id=wanted.id,
+        every=wanted.every,
+        starts_at=wanted.starts_at,
+        limit=wanted.limit,
+        max_overage=amount_of(wanted.max_overage, decimals),
+        expires_at=wanted.expires_at,
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(201 if is_new else 200, GrantMade(is_new))
+
+
+async def change_grant(context: ApiContext, call: Call) -> Answer:
+    """Change a grant."""
+    wanted: ChangedGrant = call.document
+    account = values.account(wanted.account)
+    decimals = await decimals_of(context, wanted.feature)
+    amount = UNSET if isinstance(wanted.amount, UnsetType) else amount_of(wanted.amount, decimals)
+    change = partial(
+        context.client.change_grant,
+        account,
+        wanted.feature,
+        amount=amount,
+        limit=wanted.limit,
+        max_overage=amount_of(wanted.max_overage, decimals),
+        expires_at=wanted.expires_at,
+        timeout=limits.CALL_SECONDS,
+    )
+    # A list shows every id as text, such as the integer that the SDK gives a grant without an id.
+    *first, last = [*map(decode_event_id, event_ids_named(wanted.id))] or [wanted.id]
+    for grant_id in first:
+        with suppress(NotFoundError):
+            await change(grant_id)
+            return Answer(204)
+    await change(last)
+    return Answer(204)
+
+
+async def list_grants(context: ApiContext, call: Call) -> Answer:
+    """Return an account's grants of a feature."""
+    params: EntitlementParams = call.params
+    account = values.account(params.account)
+    decimals = await decimals_of(context, params.feature)
+    found = await context.client.grants(account, params.feature, timeout=limits.CALL_SECONDS)
+    return Answer(200, GrantDocuments([grant_document(grant, decimals) for grant in found]))
+
+
+def account_of_call(call: Call) -> list[int | str]:
+    """Return the account that a request names."""
+    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
+    return [values.account(given.account)]
+
+
+def grants_of_call(call: Call) -> list[str]:
+    """Return the internal metric that holds the grants of the request's feature."""
+    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
+    return [grants_metric(given.feature)]
+
+
+READING = Permit((Right.READ,), account_of_call, grants_of_call)
+_CREDITING = Permit((Right.CREDIT,), account_of_call, grants_of_call)
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/grants",
+        "List an account's grants",
+        list_grants,
+        {200: GrantDocuments},
+        READING,
+        EntitlementParams,
+        is_short=always,
+    ),
+    Route(
+        "POST",
+        "/v1/grants",
+        "Create a grant",
+        create_grant,
+        {201: GrantMade, 200: GrantMade},
+        _CREDITING,
+        body=NewGrant,
+        finishes=True,
+        description="201: the grant was created. 200: an earlier request created the same grant.",
+    ),
+    Route(
+        "PUT",
+        "/v1/grants",
+        "Change a grant",
+        change_grant,
+        {204: None},
+        _CREDITING,
+        body=ChangedGrant,
+        finishes=True,
+        description="Usage so far in the current window stays covered.",
+    ),
+]

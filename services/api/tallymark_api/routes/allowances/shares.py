@@ -1,0 +1,145 @@
+"""`/v1/shares`: reserve a part of what an account has left, from which a client answers takes itself."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark.limits.shares import InUse
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.routes.allowances.takes import account_of, rate_decimals, stored_value
+from tallymark_documents import values
+from tallymark_documents.usage import Account
+from tallymark_protocol.limits import SHARES_CHECKED_MAX, VALUE_MAX
+from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
+from tallymark_protocol.rules.access import Right
+
+
+class NewShare(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """How much of a metric a client expects to take in the next seconds."""
+
+    account: Account
+    metric: str
+    id: Annotated[str, Meta(description="The id of the reservation. A retry reserves nothing more.")]
+    wanted: Annotated[
+        Any,
+        Meta(
+            description="In units of the metric; for a COUNT metric, in events.",
+            extra_json_schema={"type": ["number", "string"]},
+        ),
+    ]
+
+
+class ShareAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """What the client may take without asking."""
+
+    granted: Annotated[
+        str, Meta(description="As `wanted`. 0: nothing is reserved, and `/v1/take` decides each take.")
+    ]
+    feature: Annotated[str | None, Meta(description="Null: the metric doesn't draw on a feature.")]
+    left: Annotated[
+        str | None, Meta(description="The amount of the feature left besides the share. Null: unlimited.")
+    ]
+    over: Annotated[str, Meta(description="The account's overage in the current window.")]
+    resets_at: Annotated[str | None, Meta(description="When an allowance next resets; null: never.")]
+    usable_seconds: Annotated[
+        float, Meta(description="For how long the answer holds, from when the request was sent.")
+    ]
+    now: Annotated[str, Meta(description="The server's time, by which the client times the share's events.")]
+    count_only: Annotated[bool, Meta(description="Whether each event takes 1, whatever its value.")]
+    rate: Annotated[int, Meta(description="The amount of the feature reserved for each unit of `granted`.")]
+    rate_decimals: Annotated[int, Meta(description="The decimals of `rate`: those of the feature's unit.")]
+
+
+class ShareInUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A share that a client answers takes from."""
+
+    account: Account
+    metric: str
+    feature: Annotated[str, Meta(description="As in the share.")]
+    rate: Annotated[int, Meta(ge=1, le=VALUE_MAX, description="As in the share.")]
+
+
+class SharesToCheck(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A client's usable shares."""
+
+    shares: Annotated[list[ShareInUse], Meta(max_length=SHARES_CHECKED_MAX)]
+
+
+class EndedShares(msgspec.Struct, frozen=True):
+    """The shares that must answer no more takes."""
+
+    ended: Annotated[list[int], Meta(description="Their positions in the request, from 0.")]
+
+
+async def check_shares(context: ApiContext, call: Call) -> Answer:
+    """Say which shares have ended."""
+    asked: SharesToCheck = call.document
+    shares = [InUse(values.account(one.account), one.metric, one.feature, one.rate) for one in asked.shares]
+    return Answer(200, EndedShares(await context.client._ended_shares(shares, timeout=limits.CALL_SECONDS)))
+
+
+async def share(context: ApiContext, call: Call) -> Answer:
+    """Reserve a share."""
+    asked: NewShare = call.document
+    wanted, decimals = await stored_value(context, asked.metric, asked.wanted)
+    covered = call.grants.metrics
+    found = await context.client._share(
+        values.account(asked.account),
+        asked.metric,
+        asked.id,
+        wanted,
+        covered=None if covered is None else sorted(covered),
+        timeout=limits.CALL_SECONDS,
+    )
+    more = await rate_decimals(context, asked.metric) if found.feature else 0
+    return Answer(
+        200,
+        ShareAnswer(
+            granted=values.shown(found.granted, decimals) if found.granted else "0",
+            feature=found.feature or None,
+            left=values.shown_amount(found.left, (decimals or 0) + more),
+            over=values.shown(found.over, (decimals or 0) + more),
+            resets_at=None if found.resets_ns is None else rfc3339(found.resets_ns),
+            usable_seconds=found.usable_ns / SECOND_NS,
+            now=rfc3339(found.now_ns),
+            count_only=found.count_only,
+            rate=found.rate,
+            rate_decimals=more,
+        ),
+    )
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/shares",
+        "Reserve a share for local takes",
+        share,
+        {200: ShareAnswer},
+        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+        body=NewShare,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="The server chooses the size. Store the events that you take from the share with `/v1/events`, then release "
+        "the share with `/v1/reservations/settle`.",
+    ),
+    Route(
+        "POST",
+        "/v1/shares/check",
+        "Ask which shares have ended",
+        check_shares,
+        {200: EndedShares},
+        Permit(
+            (Right.INGEST,),
+            lambda call: [values.account(one.account) for one in call.document.shares],
+            lambda call: [one.metric for one in call.document.shares],
+        ),
+        body=SharesToCheck,
+        repeats=Repeats.HARMLESS,
+        description="A share ends when its account's terms no longer cover it. Ask twice a second.",
+    ),
+]

@@ -1,0 +1,324 @@
+"""`/v1/subscriptions`: subscribes accounts to plans, and changes, pauses, cancels and lists subscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError, Subscription
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
+from tallymark_api.routes.allowances.features import decimals_by_feature
+from tallymark_api.routes.metering.usage import asked_accounts, named_account
+from tallymark_documents import values
+from tallymark_documents.plans import (
+    PlanAllowanceDocument,
+    SubscriptionDocument,
+    allowances_of,
+    subscription_document,
+)
+from tallymark_documents.usage import Account
+from tallymark_protocol.messages import AfterTrial, ChangeKind, FirstMonth
+from tallymark_protocol.model import Term
+from tallymark_protocol.rules.access import Right
+
+_WHEN = "`now`, `term_end`, `month_end`, or an instant in RFC 3339."
+
+
+class SubscribeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An account and the plan that it gets."""
+
+    account: Account
+    plan: str
+    quantity: Annotated[
+        int | None, Meta(description="Seats, or add-ons. Default: the account's quantity, or 1.")
+    ] = None
+    overrides: Annotated[
+        dict[str, PlanAllowanceDocument] | None,
+        Meta(
+            description="By feature, allowances that replace the plan's. Default: they stay if the plan does."
+        ),
+    ] = None
+    when: Annotated[
+        str | None, Meta(description=f"{_WHEN} Default: only a downgrade waits for the term's end.")
+    ] = None
+    first_month: Annotated[
+        FirstMonth,
+        Meta(description="The whole new allowance, a prorated one, or a new term with a full allowance."),
+    ] = "whole"
+    trial_days: int | None = None
+    trial_ends_at: str | None = None
+    after_trial: Annotated[
+        AfterTrial, Meta(description="Whether the account returns to its former plan, or stays.")
+    ] = "end"
+    ends_at: str | None = None
+    version: Annotated[
+        int | None, Meta(description="Default: a subscriber's version, or the current one.")
+    ] = None
+    billing_day: Annotated[
+        int | None,
+        Meta(description="For a first subscription, or a new month. Default: the day on which it starts."),
+    ] = None
+    time_zone: Annotated[
+        str | None,
+        Meta(
+            description="For an account without a billing day. Default: UTC. With an anchor, `UTC` makes the terms count in UTC."
+        ),
+    ] = None
+    source: Annotated[
+        str | None, Meta(description="A label for the system that manages the subscription.")
+    ] = None
+    anchor: Annotated[
+        str | None,
+        Meta(
+            description="An instant at which a term begins. Default: unchanged, or the terms follow the billing months."
+        ),
+    ] = None
+    term: Annotated[
+        Term | None,
+        Meta(description="What one payment covers. Default: it stays if the plan does, or is the plan's."),
+    ] = None
+
+
+class ChangeSubscriptionRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Other seats or overrides for a subscription."""
+
+    account: Account
+    plan: Annotated[str, Meta(description="The plan that the account is on.")]
+    quantity: Annotated[int | None, Meta(description="Seats, or add-ons. Default: unchanged.")] = None
+    overrides: Annotated[
+        dict[str, PlanAllowanceDocument] | None,
+        Meta(
+            description="By feature, allowances that replace the plan's. `{}` removes them. Default: unchanged."
+        ),
+    ] = None
+    when: Annotated[
+        str | None, Meta(description=f"{_WHEN} Default: only a downgrade waits for the term's end.")
+    ] = None
+    first_month: Annotated[
+        Literal["whole", "prorated"], Meta(description="The whole new allowance, or a prorated one.")
+    ] = "whole"
+
+
+class _ChosenSubscriptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """One of an account's subscriptions, or all."""
+
+    account: Account
+    plan: Annotated[str | None, Meta(description="Default: all of the account's plans.")] = None
+
+
+class WithdrawRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
+    """The subscriptions whose scheduled changes are withdrawn."""
+
+    kind: Annotated[
+        ChangeKind | None,
+        Meta(description="`end` is the `ends_at` of a contract. Default: all kinds but `end`."),
+    ] = None
+
+
+class PauseRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
+    """The subscriptions that are paused, or resumed."""
+
+    when: Annotated[str | None, Meta(description=f"{_WHEN} Default: now.")] = None
+
+
+class CancelRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
+    """The subscriptions that end."""
+
+    when: Annotated[str | None, Meta(description=f"{_WHEN} Default: the end of the term, or of a trial.")] = (
+        None
+    )
+
+
+class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The account that is read."""
+
+    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
+
+
+class SubscriptionParams(AccountParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/subscriptions`."""
+
+    include_paused: Annotated[
+        Literal["true", "false"], Meta(description="Also list paused subscriptions, after the others.")
+    ] = "false"
+
+
+class SubscriberParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/subscribers`."""
+
+    plan: Annotated[str | None, Meta(description="Default: all plans.")] = None
+    cursor: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
+
+
+class SubscriptionDocuments(msgspec.Struct, frozen=True):
+    """An account's current and scheduled subscriptions, base plans first."""
+
+    subscriptions: list[SubscriptionDocument]
+
+
+class ChangedSubscription(msgspec.Struct, frozen=True):
+    """A subscription after a change."""
+
+    subscription: Annotated[
+        SubscriptionDocument | None,
+        Meta(description="Null: a dated change has arrived before its subscription."),
+    ]
+
+
+class SubscriberPage(SubscriptionDocuments, frozen=True):
+    """A page of subscriptions. It may be empty even if more pages follow."""
+
+    next: Annotated[str | None, Meta(description="The cursor of the next page; null: there is none.")]
+
+
+async def _documents(context: ApiContext, found: Sequence[Subscription]) -> list[SubscriptionDocument]:
+    decimals = await decimals_by_feature(context, {code for one in found for code in one.overrides})
+    return [subscription_document(one, decimals) for one in found]
+
+
+async def _arguments(context: ApiContext, call: Call) -> dict[str, Any]:
+    """Return a body as the arguments of the SDK's call."""
+    given = msgspec.structs.asdict(call.document)
+    if overrides := given.get("overrides"):
+        given["overrides"] = allowances_of(overrides, await decimals_by_feature(context, overrides))
+    return {**given, "account": values.account(given["account"]), "timeout": limits.CALL_SECONDS}
+
+
+async def _listed(context: ApiContext, found: Sequence[Subscription]) -> Answer:
+    return Answer(200, SubscriptionDocuments(await _documents(context, found)))
+
+
+async def subscribe(context: ApiContext, call: Call) -> Answer:
+    """Put an account on a plan."""
+    found = await context.client.subscribe(**await _arguments(context, call))
+    return Answer(200, (await _documents(context, [found]))[0])
+
+
+async def change_subscription(context: ApiContext, call: Call) -> Answer:
+    """Change seats or overrides."""
+    found = await context.client.change_subscription(**await _arguments(context, call))
+    return Answer(
+        200, ChangedSubscription(None if found is None else (await _documents(context, [found]))[0])
+    )
+
+
+async def cancel(context: ApiContext, call: Call) -> Answer:
+    """End subscriptions."""
+    return await _listed(context, await context.client.cancel(**await _arguments(context, call)))
+
+
+async def pause(context: ApiContext, call: Call) -> Answer:
+    """Pause subscriptions."""
+    return await _listed(context, await context.client.pause(**await _arguments(context, call)))
+
+
+async def resume(context: ApiContext, call: Call) -> Answer:
+    """End pauses."""
+    return await _listed(context, await context.client.resume(**await _arguments(context, call)))
+
+
+async def withdraw_change(context: ApiContext, call: Call) -> Answer:
+    """Withdraw scheduled changes."""
+    return await _listed(context, await context.client.withdraw_change(**await _arguments(context, call)))
+
+
+async def list_subscriptions(context: ApiContext, call: Call) -> Answer:
+    """Return an account's subscriptions."""
+    found = await context.client.subscriptions(
+        named_account(call), include_paused=call.params.include_paused == "true", timeout=limits.CALL_SECONDS
+    )
+    return await _listed(context, found)
+
+
+async def list_subscribers(context: ApiContext, call: Call) -> Answer:
+    """Return a page of all accounts' subscriptions."""
+    params: SubscriberParams = call.params
+    if params.plan == "":
+        raise InvalidRequestError("the plan code is empty: omit it to mean all plans")
+    found, cursor = await context.client.plans._page(params.plan, params.cursor, limits.CALL_SECONDS)
+    return Answer(200, SubscriberPage(await _documents(context, found), cursor or None))
+
+
+_CHANGING = Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)])
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/subscriptions",
+        "Subscribe an account to a plan",
+        subscribe,
+        {200: SubscriptionDocument},
+        _CHANGING,
+        body=SubscribeRequest,
+        description="The plan replaces other plans of its group. An upgrade takes effect immediately, and a downgrade at the term's end.",
+    ),
+    Route(
+        "POST",
+        "/v1/subscriptions/change",
+        "Change a subscription's seats or overrides",
+        change_subscription,
+        {200: ChangedSubscription},
+        _CHANGING,
+        body=ChangeSubscriptionRequest,
+        description="A trial, and all else that is scheduled, stay.",
+    ),
+    Route(
+        "POST",
+        "/v1/subscriptions/pause",
+        "Pause subscriptions",
+        pause,
+        {200: SubscriptionDocuments},
+        _CHANGING,
+        body=PauseRequest,
+        description="The default plan holds meanwhile. The response includes paused subscriptions.",
+    ),
+    Route(
+        "POST",
+        "/v1/subscriptions/resume",
+        "Resume paused subscriptions",
+        resume,
+        {200: SubscriptionDocuments},
+        _CHANGING,
+        body=PauseRequest,
+    ),
+    Route(
+        "POST",
+        "/v1/subscriptions/cancel",
+        "Cancel subscriptions",
+        cancel,
+        {200: SubscriptionDocuments},
+        _CHANGING,
+        body=CancelRequest,
+    ),
+    Route(
+        "POST",
+        "/v1/subscriptions/withdraw",
+        "Withdraw scheduled changes",
+        withdraw_change,
+        {200: SubscriptionDocuments},
+        _CHANGING,
+        body=WithdrawRequest,
+    ),
+    Route(
+        "GET",
+        "/v1/subscriptions",
+        "List an account's subscriptions",
+        list_subscriptions,
+        {200: SubscriptionDocuments},
+        Permit((Right.READ, Right.CREDIT), asked_accounts, for_customers=True),
+        SubscriptionParams,
+        is_short=always,
+    ),
+    Route(
+        "GET",
+        "/v1/subscribers",
+        "List the subscriptions of all accounts",
+        list_subscribers,
+        {200: SubscriberPage},
+        Permit((Right.READ,)),
+        SubscriberParams,
+    ),
+]

@@ -1,0 +1,315 @@
+"""`/v1/take` and `/v1/reservations`: store usage, or reserve an amount, only if the account has enough left."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError, LimitReachedError, Reason
+from tallymark.limits.reservations import with_estimates
+from tallymark_api import limits
+from tallymark_api.requests.event_bodies import keyed_digest
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.routes.allowances.features import decimals_of
+from tallymark_documents import values
+from tallymark_documents.usage import Account
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.errors import NotFoundError
+from tallymark_protocol.limits import RESERVED_SECONDS_MAX
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.rules.access import Right
+
+_VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
+_LEFT = Annotated[
+    str | None, Meta(description="The balance after this request, whatever the caps allow. Null: unlimited.")
+]
+_CAP = Annotated[str | None, Meta(description="The code of the cap that refused the request.")]
+_CAP_LEFT = Annotated[
+    str | None, Meta(description="What is left of that cap in its window, if it refused for lack of room.")
+]
+_RETRY_AFTER = Annotated[
+    int | None,
+    Meta(description="After how many seconds a refused request may find room. Null: waiting won't help."),
+]
+
+
+class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An event that is stored only if its metric's feature has enough left."""
+
+    account: Account
+    metric: str
+    value: Annotated[Any, _VALUE] = 1
+    time: Annotated[str | None, Meta(description="When it happened: RFC 3339. Default: now.")] = None
+    id: Annotated[
+        str | None, Meta(description="Makes retries safe: a request with the same id takes nothing more.")
+    ] = None
+    properties: dict[str, str] = {}
+
+
+class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the event is stored."""
+
+    allowed: bool
+    left: _LEFT
+    resets_at: Annotated[
+        str | None, Meta(description="When an allowance next resets or starts; null: never.")
+    ]
+    reason: Annotated[
+        str | None,
+        Meta(description="`limit_reached`, or `no_feature` if the metric doesn't draw on a feature."),
+    ]
+    over: Annotated[str, Meta(description="The account's overage in the current window, after this request.")]
+    cap: _CAP
+    cap_left: _CAP_LEFT
+    message: Annotated[str, Meta(description="Why the request was refused, as a sentence.")]
+    retry_after: _RETRY_AFTER
+
+
+class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An amount that is held until the reservation is settled or expires."""
+
+    account: Account
+    feature: str
+    amount: Annotated[Any, _VALUE]
+    id: str
+    seconds: Annotated[float, Meta(gt=0, le=RESERVED_SECONDS_MAX)] = 600.0
+    properties: Annotated[
+        dict[str, str], Meta(description="Those of the usage, by which caps count the amount.")
+    ] = {}
+
+
+class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the amount is reserved."""
+
+    allowed: bool
+    left: _LEFT
+    expires_at: str | None
+    cap: _CAP = None
+    cap_left: _CAP_LEFT = None
+    message: str = ""
+    retry_after: _RETRY_AFTER = None
+
+
+class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The usage under a reservation, per metric. Without usage, the reservation is released."""
+
+    account: Account
+    feature: str
+    id: str
+    used: dict[str, Annotated[Any, _VALUE]] = {}
+    properties: Annotated[
+        dict[str, str], Meta(description="The properties of the events that record the usage.")
+    ] = {}
+    estimated: Annotated[
+        list[str], Meta(description="The metrics whose events get the property `tallymark.estimated`.")
+    ] = []
+    time: Annotated[str | None, Meta(description="When the usage happened: RFC 3339. Default: now.")] = None
+
+
+class Refund(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A take that its own client takes back."""
+
+    account: Account
+    metric: str
+    secret: Annotated[
+        str,
+        Meta(
+            description="The take's id is `tallymark.take.` and the first 32 hexadecimal digits of this text's SHA-256."
+        ),
+    ]
+
+
+class RefundAnswer(msgspec.Struct, frozen=True):
+    """The take doesn't count."""
+
+    found: Annotated[bool, Meta(description="Whether the take was stored before its first refund.")]
+
+
+async def take(context: ApiContext, call: Call) -> Answer:
+    """Store an event if enough is left for it."""
+    wanted: TakingEvent = call.document
+    account = values.account(wanted.account)
+    value, decimals = await stored_value(context, wanted.metric, wanted.value)
+    found = await context.client.take(
+        account,
+        wanted.metric,
+        value,
+        id=wanted.id or _id_of(call),
+        timestamp=None if wanted.time is None else to_ns(wanted.time),
+        properties=wanted.properties,
+        timeout=limits.CALL_SECONDS,
+    )
+    if found.reason is not Reason.NO_FEATURE:
+        decimals = (decimals or 0) + await rate_decimals(context, wanted.metric)
+    return Answer(
+        200,
+        TakeAnswer(
+            allowed=found.allowed,
+            left=values.shown_amount(found.left, decimals),
+            resets_at=values.shown_instant(found.resets_at),
+            reason=None if found.reason is None else found.reason.name.lower(),
+            over=values.shown(found.over, decimals),
+            cap=found.cap,
+            cap_left=values.shown_amount(found.cap_left, decimals),
+            message=found.message,
+            retry_after=found.retry_after,
+        ),
+    )
+
+
+def _id_of(call: Call) -> str | None:
+    """Return the id of an event without one, if a repeated request can be known by its key."""
+    if not call.repeat_key:
+        return None
+    return f"take {keyed_digest(call.repeat_key, call.document).hex()}"
+
+
+async def reserve(context: ApiContext, call: Call) -> Answer:
+    """Reserve an amount."""
+    wanted: NewReservation = call.document
+    account = values.account(wanted.account)
+    decimals = await decimals_of(context, wanted.feature)
+    try:
+        found = await context.client.hold(
+            account,
+            wanted.feature,
+            _number(wanted.amount, decimals),
+            id=wanted.id,
+            seconds=wanted.seconds,
+            properties=wanted.properties,
+            timeout=limits.CALL_SECONDS,
+        )
+    except LimitReachedError as error:
+        left = values.shown(error.left or 0, decimals)
+        return Answer(
+            200,
+            ReservationAnswer(
+                allowed=False,
+                left=left,
+                expires_at=None,
+                cap=error.cap,
+                cap_left=values.shown_amount(error.cap_left, decimals),
+                message=error.message
+                if error.cap
+                else "the account has too little left for this reservation",
+                retry_after=error.retry_after,
+            ),
+        )
+    return Answer(
+        200,
+        ReservationAnswer(
+            allowed=True,
+            left=values.shown_amount(found.left, decimals),
+            expires_at=values.shown_instant(found.resets_at),
+        ),
+    )
+
+
+async def settle(context: ApiContext, call: Call) -> Answer:
+    """Store what was used under a reservation, and end it."""
+    wanted: Settlement = call.document
+    account = values.account(wanted.account)
+    if not wanted.used:  # a settlement with nothing would refuse usage that is reported later
+        await context.client.release(account, wanted.feature, wanted.id, timeout=limits.CALL_SECONDS)
+        return Answer(204)
+    used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
+    time = None if context.has_test_clock and values.is_own_time(wanted.time) else wanted.time
+    if strange := sorted(set(wanted.estimated) - used.keys()):
+        raise InvalidRequestError(f"estimated names {strange[0]!r:.80}, which used lacks")
+    usage = with_estimates(used, wanted.estimated, wanted.properties)
+    time_ns = None if time is None else to_ns(time)
+    settlement = context.client._settlement_of(account, wanted.feature, wanted.id, usage, time_ns)
+    await context.client._queue(settlement, limits.CALL_SECONDS)
+    return Answer(204)
+
+
+async def refund(context: ApiContext, call: Call) -> Answer:
+    """Void the take that a secret stands for."""
+    wanted: Refund = call.document
+    account = values.account(wanted.account)
+    found = await context.client._refund(account, wanted.metric, wanted.secret, timeout=limits.CALL_SECONDS)
+    return Answer(200, RefundAnswer(found))
+
+
+async def stored_value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
+    """Return an event's value as the log has it, and the metric's decimals."""
+    schema = await context.metrics.lookup(metric)
+    if schema is None:
+        raise NotFoundError(f"no metric has the code {metric!r:.80}")
+    return _number(given, schema.places), schema.places
+
+
+async def rate_decimals(context: ApiContext, metric: str) -> int:
+    """Return how many more decimals than a metric's values the amounts of its feature have."""
+    feature = await context.metrics.feature_of(metric)
+    return 0 if feature is None or feature.unit is None else feature.unit.decimals
+
+
+def _number(given: Any, decimals: int | None) -> int:
+    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
+        raise InvalidRequestError("an amount must be a number")
+    return values.number_of(given, decimals)
+
+
+def account_of(call: Call) -> list[int | str]:
+    """Return the account that a request's document names."""
+    return [values.account(call.document.account)]
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/take",
+        "Store an event if enough is left",
+        take,
+        {200: TakeAnswer},
+        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+        body=TakingEvent,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="Concurrent requests never take more than the account has left.",
+    ),
+    Route(
+        "POST",
+        "/v1/take/refund",
+        "Refund a take",
+        refund,
+        {200: RefundAnswer},
+        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+        body=Refund,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="Voids one event, whose id its client has made of a secret. If the event arrives later, it doesn't count either.",
+    ),
+    Route(
+        "POST",
+        "/v1/reservations",
+        "Reserve an amount",
+        reserve,
+        {200: ReservationAnswer},
+        Permit((Right.INGEST,), account_of, lambda call: [grants_metric(call.document.feature)]),
+        body=NewReservation,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="The reservation ends when it is settled, or expires after `seconds`.",
+    ),
+    Route(
+        "POST",
+        "/v1/reservations/settle",
+        "Settle a reservation",
+        settle,
+        {204: None},
+        Permit(
+            (Right.INGEST,),
+            account_of,
+            lambda call: [grants_metric(call.document.feature), *call.document.used],
+        ),
+        body=Settlement,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="Stores the usage and ends the reservation. The usage counts even if it exceeds the reserved amount, or the "
+        "reservation was released. A retry stores nothing more.",
+    ),
+]

@@ -1,0 +1,1 @@
+"""The routes that invoices depend on: bills, exports, corrections, senders and Stripe."""

@@ -1,0 +1,265 @@
+"""Routes that void or amend single events, explain a total, and return statements of sealed periods."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Explanation, InvalidRequestError, MetricSchema, Voided
+from tallymark_api import limits
+from tallymark_api.requests.periods import billed_period
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.routes.allowances.feature_usage import RefusalDocuments, refusal_documents
+from tallymark_api.routes.metering.event_lists import event_out
+from tallymark_documents import values
+from tallymark_documents.periods import PeriodParams, interval
+from tallymark_documents.usage import EventOut, Interval
+from tallymark_protocol.errors import ErrorCode, NotFoundError
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.rules.access import Right, covers_feature
+
+
+class EventToVoid(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A stored event, identified by its id or its place."""
+
+    account: str
+    metric: str
+    id: str | None = None
+    place: Annotated[
+        str | None, Meta(description="Partition and offset, as returned by `GET /v1/events`.")
+    ] = None
+    reason: str = ""
+
+
+class EventToAmend(EventToVoid, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An event and its changes. Omitted fields keep their values, and a null property is removed."""
+
+    value: Any = None
+    time: str | None = None
+    properties: dict[str, str | None] | None = None
+
+
+class VoidedOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A voided event."""
+
+    event: EventOut
+    reason: str
+    is_new: Annotated[bool, Meta(description="False if an earlier request already voided the event.")]
+    kept_by: Annotated[
+        list[str] | msgspec.UnsetType,
+        Meta(description="Other metrics that still count their copy of the event."),
+    ] = msgspec.UNSET
+
+
+class ExplainParams(PeriodParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/explain` and `/v1/statement`."""
+
+    account: str
+    metric: str
+
+
+class LineOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A part of a total. Voided events are subtracted."""
+
+    kind: Literal["events", "load", "voided"]
+    load: str | msgspec.UnsetType = msgspec.UNSET
+    total: str | None
+    count: int
+    account: str | msgspec.UnsetType = msgspec.UNSET  # a joined account, to which the events were sent
+
+
+class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
+    """What a total is made of."""
+
+    account: str
+    metric: str
+    period: Interval
+    total: str | None
+    count: int
+    lines: list[LineOut]
+    duplicates: Annotated[int, Meta(description="Duplicate events, which count once.")]
+    rejected: Annotated[dict[str, int], Meta(description="Events that were refused, by reason.")]
+    refused_since: Annotated[
+        str | None, Meta(description="Refused events up to this time aren't known; null: all are known.")
+    ]
+    refusals: (
+        Annotated[
+            RefusalDocuments,
+            Meta(description="The account's refusals for the feature that the metric draws on."),
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
+    closed: (
+        Annotated[
+            str | None,
+            Meta(description="The total on the closed bill. Later changes are adjustments."),
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
+
+
+async def void_event(context: ApiContext, call: Call) -> Answer:
+    """Void an event."""
+    wanted: EventToVoid = call.document
+    account, schema = await _named(context, wanted)
+    found = await context.client.void(
+        account,
+        wanted.metric,
+        id=wanted.id,
+        place=_place(wanted.place),
+        reason=wanted.reason,
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(200, _voided(found, schema))
+
+
+async def amend_event(context: ApiContext, call: Call) -> Answer:
+    """Void an event, and store another one in its place."""
+    wanted: EventToAmend = call.document
+    account, schema = await _named(context, wanted)
+    found = await context.client.amend(
+        account,
+        wanted.metric,
+        id=wanted.id,
+        place=_place(wanted.place),
+        value=None if wanted.value is None else values.number_of(wanted.value, schema.places),
+        timestamp=wanted.time,
+        properties=wanted.properties,
+        reason=wanted.reason,
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(200, _voided(found, schema))
+
+
+async def explain(context: ApiContext, call: Call) -> Answer:
+    """Say what a total is made of."""
+    params: ExplainParams = call.params
+    account = values.account(params.account)
+    period = await billed_period(context.client, params, params.metric, account)
+    found = await context.client.explain(account, params.metric, period, timeout=limits.CALL_SECONDS)
+    document = _explained(found, params.account)
+    if found.refusals is not None and covers_feature(call.grants, found.refusals.feature):
+        document = msgspec.structs.replace(
+            document, refusals=await refusal_documents(context, found.refusals)
+        )
+    return Answer(200, document)
+
+
+async def statement(context: ApiContext, call: Call) -> Answer:
+    """Return the statement of a sealed period, as it is kept."""
+    params: ExplainParams = call.params
+    account = values.account(params.account)
+    period = await billed_period(context.client, params, params.metric, account)
+    found = await context.client.statement(account, params.metric, period, timeout=limits.CALL_SECONDS)
+    return Answer(200, found.text.encode())
+
+
+async def _named(context: ApiContext, wanted: EventToVoid) -> tuple[int | str, MetricSchema]:
+    account = values.account(wanted.account)
+    schema = await context.metrics.lookup(wanted.metric)
+    if schema is None:
+        raise NotFoundError(f"there is no metric {wanted.metric!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+    return account, schema
+
+
+def _place(text: str | None) -> tuple[int, int] | None:
+    if text is None:
+        return None
+    partition, _, offset = text.partition(":")
+    if not (partition.isdecimal() and offset.isdecimal()):
+        raise InvalidRequestError(
+            f"{text!r:.40} isn't a place: write a partition and an offset, such as 3:17"
+        )
+    return int(partition), int(offset)
+
+
+def _voided(found: Voided, schema: MetricSchema) -> VoidedOut:
+    return VoidedOut(
+        event=event_out(found.event, {schema.code: schema.places}),
+        reason=found.reason,
+        is_new=found.is_new,
+        kept_by=list(found.kept_by) or msgspec.UNSET,
+    )
+
+
+def _explained(found: Explanation, account: str) -> ExplanationOut:
+    refused = found.refused
+    return ExplanationOut(
+        account=account,
+        metric=found.metric_code,
+        period=interval(found.period),
+        total=values.text_of(found.value.total),
+        count=found.value.count,
+        lines=[
+            LineOut(
+                kind=line.kind,  # type: ignore[arg-type]
+                load=line.load or msgspec.UNSET,
+                total=values.text_of(line.value.total),
+                count=line.value.count,
+                account=line.account or msgspec.UNSET,
+            )
+            for line in found.lines
+        ],
+        duplicates=refused.duplicates,
+        rejected={reason.name.lower(): count for reason, count in refused.rejected.items()},
+        refused_since=None if refused.since is None else rfc3339(to_ns(refused.since)),
+        closed=msgspec.UNSET if found.closed is None else values.text_of(found.closed.total),
+    )
+
+
+_CORRECTING = Permit(
+    (Right.MANAGE,),
+    lambda call: [values.account(call.document.account)],
+    lambda call: [call.document.metric],
+)
+_PROVING = Permit(
+    (Right.READ, Right.MANAGE),
+    lambda call: [values.account(call.params.account)],
+    lambda call: [call.params.metric],
+)
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/events/void",
+        "Void an event",
+        void_event,
+        {200: VoidedOut},
+        _CORRECTING,
+        body=EventToVoid,
+        finishes=True,
+        description="Removes the event from all totals. Retries are safe: the event is voided only once.",
+    ),
+    Route(
+        "POST",
+        "/v1/events/amend",
+        "Amend an event",
+        amend_event,
+        {200: VoidedOut},
+        _CORRECTING,
+        body=EventToAmend,
+        finishes=True,
+        description="Voids the event and stores a corrected event in its place.",
+    ),
+    Route(
+        "GET",
+        "/v1/explain",
+        "Explain a total",
+        explain,
+        {200: ExplanationOut},
+        _PROVING,
+        params=ExplainParams,
+        description="The lines add up to the total, with the line of voided events subtracted.",
+    ),
+    Route(
+        "GET",
+        "/v1/statement",
+        "Read a statement",
+        statement,
+        {200: dict[str, Any]},
+        _PROVING,
+        params=ExplainParams,
+        description="Returns the totals of a sealed period as text that never changes. Store it unmodified.",
+    ),
+]

@@ -1,0 +1,180 @@
+"""`/v1/accounts` and `/v1/billing`: account names and billing days."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Billing, InvalidRequestError
+from tallymark_api import limits
+from tallymark_api.requests.cursors import decoded, encoded
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Route, always, nothing
+from tallymark_api.routes.metering.changes import ACCOUNTS_MAX, Search
+from tallymark_api.routes.metering.usage import asked_accounts, named_account
+from tallymark_documents import values
+from tallymark_documents.periods import interval
+from tallymark_documents.usage import Account, Accounts, Interval, NamedAccount
+from tallymark_protocol.rules.access import Right
+from tallymark_protocol.values.name_search import name_test
+
+
+class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/accounts`."""
+
+    prefix: str = ""
+    search: Search = ""
+    cursor: Annotated[str, Meta(description="The cursor from the previous page.")] = ""
+    limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
+
+
+async def list_accounts(context: ApiContext, call: Call) -> Answer:
+    """Return a page of named accounts.
+
+    The page of a search may be short, or empty, though more pages follow.
+    """
+    params: AccountParams = call.params
+    is_wanted, size = name_test(params.search), limits.SHORT_PAGE if params.search else params.limit
+    accounts: list[NamedAccount] = []
+    after = _name_of(params.cursor)
+    for _ in range(ACCOUNTS_MAX // limits.SHORT_PAGE):
+        found = await context.client.accounts.page(
+            prefix=params.prefix, after=after, limit=size, timeout=limits.CALL_SECONDS
+        )
+        accounts += [
+            NamedAccount(item.account, str(item.account_id)) for item in found if is_wanted(item.account)
+        ]
+        if len(accounts) >= params.limit:
+            after = accounts[params.limit - 1].account
+            break
+        if len(found) < size:
+            return Answer(200, Accounts(accounts, None))
+        after = found[-1].account
+    return Answer(200, Accounts(accounts[: params.limit], encoded(after.encode())))
+
+
+async def forget_account(context: ApiContext, call: Call) -> Answer:
+    """Forget an account's name."""
+    found = await context.client.accounts.forget(call.path["account"], timeout=limits.CALL_SECONDS)
+    return Answer(200, NamedAccount(found.account, str(found.account_id)))
+
+
+def _name_of(cursor: str) -> str:
+    try:
+        return decoded(cursor).decode()
+    except UnicodeDecodeError:
+        raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
+
+
+class NewBilling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The day on which an account's billing months start, and its time zone."""
+
+    account: Account
+    day: Annotated[int, Meta(description="1 to 31. A shorter month uses its last day.")]
+    time_zone: str
+    since: (
+        Annotated[str, Meta(description="The date from which the first billing day applies. Default: now.")]
+        | None
+    ) = None
+
+
+class BillingParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/billing`."""
+
+    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
+    at: Annotated[
+        str | None,
+        Meta(description="An instant within the billing month to return (RFC 3339). Default: now."),
+    ] = None
+
+
+class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's billing month. All fields are null if the account has no billing day."""
+
+    day: int | None = None
+    time_zone: str | None = None
+    period: Interval | None = None
+    next_day: Annotated[
+        int | None,
+        Meta(description="The latest setting. A change takes effect when the current billing month ends."),
+    ] = None
+    next_time_zone: str | None = None
+    time_of_day: Annotated[
+        str | None,
+        Meta(
+            description="At which the billing month starts, such as 14:00:00. A subscription's anchor sets it."
+        ),
+    ] = None
+    next_time_of_day: str | None = None
+
+
+async def set_billing(context: ApiContext, call: Call) -> Answer:
+    """Give an account a billing day and a time zone."""
+    wanted: NewBilling = call.document
+    found = await context.client.accounts.set_billing(
+        values.account(wanted.account),
+        day=wanted.day,
+        time_zone=wanted.time_zone,
+        since=wanted.since,
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(200, _billing_document(found))
+
+
+async def get_billing(context: ApiContext, call: Call) -> Answer:
+    """Return an account's own month."""
+    found = await context.client.accounts.billing(
+        named_account(call), at=call.params.at, timeout=limits.CALL_SECONDS
+    )
+    return Answer(200, _billing_document(found))
+
+
+def _billing_document(found: Billing | None) -> BillingDocument:
+    if found is None:
+        return BillingDocument()
+    return BillingDocument(**msgspec.to_builtins(found) | {"period": interval(found.period)})
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/accounts",
+        "List accounts with names",
+        list_accounts,
+        {200: Accounts},
+        Permit((Right.READ,)),
+        params=AccountParams,
+        is_short=lambda call: call.params.limit <= limits.SHORT_PAGE,
+    ),
+    Route(
+        "DELETE",
+        "/v1/accounts/{account}",
+        "Forget an account's name",
+        forget_account,
+        {200: NamedAccount},
+        MANAGING,
+        description="The account's usage remains under its number.",
+    ),
+    Route(
+        "PUT",
+        "/v1/billing",
+        "Set an account's billing day",
+        set_billing,
+        {200: BillingDocument},
+        Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)], lambda _: None),
+        body=NewBilling,
+        finishes=True,
+        description="The first billing day takes effect immediately. A change takes effect when the current billing month ends.",
+    ),
+    Route(
+        "GET",
+        "/v1/billing",
+        "Read an account's billing month",
+        get_billing,
+        {200: BillingDocument},
+        Permit((Right.READ, Right.CREDIT), asked_accounts, nothing, for_customers=True),
+        BillingParams,
+        is_short=always,
+    ),
+]

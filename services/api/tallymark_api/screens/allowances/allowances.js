@@ -1,0 +1,61 @@
+// The tiles that show what an account has of each feature: what is used and left, and where its recent pace leads.
+
+import { ask } from "../common/api.js";
+import { badge, figure, h, meter } from "../common/elements.js";
+import { day, dayInWords, endInWords, inUnit, many, midnight } from "../common/format.js";
+import { named } from "../common/names.js";
+import { live } from "../common/parts.js";
+
+const NEARLY = 0.8; // of what is included
+
+/** Returns an entitlement's limit in words. */
+export const limitOf = ({ limit, max_overage: most, unit }) => (limit === "hard" ? "Hard limit." : `Soft limit${most === null ? "" : `, up to ${inUnit(most, unit)} of overage`}.`);
+
+/** Returns an estimated amount, without the digits that nobody can know. */
+const about = (amount, unit) => inUnit(Number(amount).toLocaleString("en", { maximumSignificantDigits: 3, useGrouping: false }), unit);
+
+/** Returns when an allowance runs out, and where the month ends; nothing while there is too little usage to go by. */
+function estimateOf({ estimate, unit }, zone) {
+  if (!estimate) return null;
+  const { per_day: pace, runs_out_at: runsOut, month_total: total, month_ends_at: end, days } = estimate;
+  return h("div", { class: "estimate" },
+    h("p", {}, badge("estimate", "plain"), " ", runsOut && h("strong", { class: "warn" }, `Runs out around ${dayInWords(midnight(day(runsOut, zone), zone), zone)}. `),
+      `About ${about(total, unit)} used by the month's end, on ${endInWords(end, zone)}.`),
+    h("p", { class: "soft" }, Number(pace) ? `At about ${about(pace, unit)} a day, the average of the last ${many(days, "day")}.` : `Nothing was used on the last ${many(days, "day")}.`));
+}
+
+function balance(found, zone) {
+  const shown = (amount) => inUnit(amount, found.unit);
+  const parts = Number(found.overage) > 0 && h("p", {}, `${shown(found.used)} included + `, badge(`${shown(found.overage)} overage`, "warn"));
+  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, `${shown(found.total_used)} used`), parts];
+  if (!Number(found.amount)) {
+    return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), parts && h("p", {}, `${shown(found.total_used)} used`), parts];
+  }
+  const part = 1 - Number(found.left) / Number(found.amount);
+  return [
+    figure(found.left, " left", found.unit),
+    meter(part, !found.allowed ? "bad" : part >= NEARLY ? "warn" : ""),
+    h("p", {}, `${shown(found.total_used)} of ${shown(found.amount)} used `, !found.allowed && badge("refused now", "bad")),
+    parts,
+    h("p", { class: "soft" }, [Number(found.rolled_over) > 0 && `Includes ${shown(found.rolled_over)} rolled over.`, Number(found.held) > 0 && `${shown(found.held)} reserved.`,
+      limitOf(found), found.resets_at && `Resets on ${dayInWords(found.resets_at, zone)}.`].filter(Boolean).join(" ")),
+  ];
+}
+
+/**
+ * Returns the tile of a feature that metrics draw on.
+ * @param {string} zone of the account's days
+ * @param {() => Promise<Array>} more returns the end of the tile
+ */
+export const allowance = (account, feature, zone, more) => live(named("feature", feature), async () => {
+  const [found, end] = await Promise.all([ask("/v1/entitlements", { account, feature }), more()]);
+  return [balance(found, zone), estimateOf(found, zone), end];
+});
+
+/** Returns one tile for the features that no metric draws on: a switch is on or off, and seats are a number. */
+export const switches = (account, features) => live("Access", async () => {
+  const { entitlements } = await ask("/v1/entitlements/all", { account });
+  const stateOf = ({ allowed, amount, unit }) => (Number(amount) ? h("strong", {}, inUnit(amount, unit)) : allowed ? badge("on") : badge("off", "plain"));
+  return h("dl", { class: "facts" }, features.filter(({ code }) => Object.hasOwn(entitlements, code)).map(({ code }) =>
+    h("div", {}, h("dt", {}, named("feature", code)), h("dd", {}, stateOf(entitlements[code])))));
+});
