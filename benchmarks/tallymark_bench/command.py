@@ -14,10 +14,13 @@ from pathlib import Path
 import click
 import msgspec
 
-from tallymark_bench import alert_delivery, failover, kernels, large_archive, measured_server, soak
-from tallymark_bench.figures import Figure, Options
-from tallymark_bench.measured_cluster import LEASE_TTL_S
+from tallymark_bench import kernels
+from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.figures import Figure, Options
+from tallymark_bench.harness.measured_cluster import LEASE_TTL_S
+from tallymark_bench.measurements import alert_delivery, failover, large_archive
 from tallymark_bench.scenarios import COMPARED, SCENARIOS
+from tallymark_bench.soaking import soak
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import SETTINGS
 from tallymark_runtime.system.loops import new_event_loop

@@ -7,7 +7,7 @@ import time
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_bench.figures import Figure
+from tallymark_bench.harness.figures import Figure
 from tallymark_bench.scenarios import Ints
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import COLUMNS, OK, place_payload

@@ -22,7 +22,10 @@ from tallymark import (
     Period,
     current_month,
 )
-from tallymark_bench import (
+from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.closed_loop import Load, closed_loop
+from tallymark_bench.harness.figures import BATCH, Figure, Options, rate
+from tallymark_bench.measurements import (
     accounts_and_keys,
     amounts,
     anchors,
@@ -31,16 +34,13 @@ from tallymark_bench import (
     caps,
     customers,
     file_loads,
-    measured_server,
     plans,
     scaling,
     taking,
     voiding,
     what_if,
 )
-from tallymark_bench.closed_loop import Load, closed_loop
-from tallymark_bench.figures import BATCH, Figure, Options, rate
-from tallymark_bench.http_calls import HttpCalls, body_of
+from tallymark_bench.measurements.http_calls import HttpCalls, body_of
 
 Ints = npt.NDArray[np.uint64]
 

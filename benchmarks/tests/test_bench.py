@@ -17,13 +17,14 @@ import pytest
 from click.testing import CliRunner
 
 from tallymark import AsyncClient
-from tallymark_bench import large_archive, soak
 from tallymark_bench.command import main
-from tallymark_bench.figures import Options
+from tallymark_bench.harness.figures import Options
+from tallymark_bench.harness.server_readings import Probe, Reading
+from tallymark_bench.measurements import large_archive
 from tallymark_bench.scenarios import SCENARIOS
-from tallymark_bench.server_readings import Probe, Reading
-from tallymark_bench.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
-from tallymark_bench.soak_probe import ProbeTimes
+from tallymark_bench.soaking import soak
+from tallymark_bench.soaking.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
+from tallymark_bench.soaking.soak_probe import ProbeTimes
 from tallymark_bench.years import run as years
 
 pytestmark = pytest.mark.ci

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 import click
 import pytest
 
-from tallymark_bench import closed_loop
+from tallymark_bench.harness import closed_loop
 from tallymark_bench.peers import (
     call_times,
     comparison,

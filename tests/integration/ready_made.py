@@ -211,9 +211,8 @@ def _keep(request: tuple[list[str], dict[str, str], str], told: int, stdout: int
 def _load() -> None:
     """Import the modules that roles need."""
     # Leave out `tallymark_node.main`, which the process runs itself.
-    for name in ("cluster", "common", "events", "ingest", "metrics", "serve", "usage"):
-        importlib.import_module(f"tallymark_node.cli.{name}")
     for name in (
+        "tallymark_node.cli.tree",
         "tallymark_runtime.system.logs",
         "tallymark_runtime.system.process",
         "tallymark_node.run",

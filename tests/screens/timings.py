@@ -11,7 +11,7 @@ import time
 import numpy as np
 
 from tallymark import AggType, AsyncClient, MetricSchema, PeriodType
-from tallymark_bench import measured_server
+from tallymark_bench.harness import measured_server
 
 from .browser import browser
 from .sample import DAY

@@ -17,7 +17,7 @@ import msgspec
 from redis import Redis
 
 from tallymark import Allowance, Client, Draw, Event, Feature, MetricSchema
-from tallymark_bench import measured_server
+from tallymark_bench.harness import measured_server
 from tallymark_bench.peers.comparison import ROUNDS
 from tallymark_bench.peers.private_server import private_folder
 from tallymark_bench.peers.redis_system import running_redis

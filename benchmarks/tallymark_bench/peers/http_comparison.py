@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from tallymark_bench import measured_server
+from tallymark_bench.harness import measured_server
 from tallymark_bench.peers import http_rates
 from tallymark_bench.peers.http_rates import EVENTS, HttpLoad
 from tallymark_bench.peers.private_server import private_folder

@@ -16,9 +16,9 @@ import click
 import msgspec
 
 from tallymark import AsyncClient, Draw, Feature, MetricSchema
-from tallymark_bench import measured_server
+from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.server_readings import free_port
 from tallymark_bench.peers.private_server import private_folder, private_server
-from tallymark_bench.server_readings import free_port
 from tallymark_protocol.definitions.features import grant_event
 
 CONNECTIONS: Final = 64

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from tallymark_bench.closed_loop import Load, alternating_loop
+from tallymark_bench.harness.closed_loop import Load, alternating_loop
 from tallymark_bench.peers.work import ACCOUNTS, CALLERS, MeteringSystem, Workload
 
 Call = Callable[[int], Awaitable[int]]

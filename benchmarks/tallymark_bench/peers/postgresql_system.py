@@ -15,9 +15,9 @@ from typing import Any
 import asyncpg
 import click
 
+from tallymark_bench.harness.server_readings import free_port
 from tallymark_bench.peers.private_server import private_folder, private_server
 from tallymark_bench.peers.work import CALLERS, Batch
-from tallymark_bench.server_readings import free_port
 
 _USER = "bench"
 # Batches keep a processor busy and lock many totals: more of them at once than twice the processors only wait

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from tallymark_bench.measured_server import READY_SECONDS_MAX, wait_or_kill
+from tallymark_bench.harness.measured_server import READY_SECONDS_MAX, wait_or_kill
 
 T = TypeVar("T")
 

@@ -15,9 +15,9 @@ import msgspec
 from redis import exceptions
 from redis.asyncio import Redis
 
+from tallymark_bench.harness.server_readings import free_port
 from tallymark_bench.peers.private_server import private_folder, private_server
 from tallymark_bench.peers.work import CALLERS, Batch
-from tallymark_bench.server_readings import free_port
 
 # Numbers come as text, because Redis takes several times as long to turn Lua's numbers into arguments.
 _STORE = """

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema
-from tallymark_bench import measured_server
+from tallymark_bench.harness import measured_server
 from tallymark_bench.peers.work import CALLERS, Batch
 
 _METRIC = "usage"

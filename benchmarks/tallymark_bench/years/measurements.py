@@ -13,8 +13,8 @@ from typing import Final
 import numpy as np
 
 from tallymark import Adjustment, Event
-from tallymark_bench.server_readings import tree_bytes
-from tallymark_bench.voiding import command_s
+from tallymark_bench.harness.server_readings import tree_bytes
+from tallymark_bench.measurements.voiding import command_s
 from tallymark_bench.years.business import HOUR_NS, METRICS, Business, month_name, month_start_ns
 from tallymark_bench.years.server import Server, running
 from tallymark_protocol.definitions.features import overage_metric

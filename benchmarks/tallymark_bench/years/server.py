@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tallymark import AsyncClient
-from tallymark_bench import measured_server
+from tallymark_bench.harness import measured_server
 
 # Polling would count as work, and the machine may be too busy to renew a short lease.
 _SETTINGS: Final = {"poll_us": 0, "lease_ttl_seconds": 30, "api_port": 0}

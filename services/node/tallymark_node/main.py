@@ -1,6 +1,6 @@
 """The entry point of the `tallymark` command, which runs the server's roles and the demo, and is also the client.
 
-`tallymark_node.cli.tree` lists the commands; each group of commands is a module of `tallymark_node.cli`.
+`tallymark_node.cli.tree` lists the commands, which are defined in the subpackages of `tallymark_node.cli`.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from tallymark import (
     PeriodType,
     Reason,
 )
-from tallymark_node.cli.archived_usage import differences_from_archive
+from tallymark_node.cli.checking.archived_usage import differences_from_archive
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import UTC

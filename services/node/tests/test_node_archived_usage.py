@@ -17,7 +17,7 @@ from tallymark import (
     last_month,
 )
 from tallymark_node import dev
-from tallymark_node.cli.archived_usage import differences_from_archive
+from tallymark_node.cli.checking.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
 
 pytestmark = pytest.mark.ci

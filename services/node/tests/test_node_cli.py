@@ -548,7 +548,7 @@ def test_help_starts_without_the_servers_packages():
         "from tallymark_node.main import main\n"
         "try: main()\n"
         "except SystemExit: pass\n"
-        "import tallymark_node.cli.usage, tallymark_node.cli.ingest, tallymark\n"
+        "import tallymark_node.cli.querying.usage, tallymark_node.cli.recording.ingest, tallymark\n"
         "assert not {'numpy', 'pyarrow', 'tallymark_core', 'tallymark_store', 'tallymark_ingest'} & "
         "set(sys.modules)\n"
     )

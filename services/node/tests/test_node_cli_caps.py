@@ -15,7 +15,7 @@ from tallymark import (
     MetricSchema,
     NotAllowedError,
 )
-from tallymark_node.cli.cap_text import cap_text, parse_cap
+from tallymark_node.cli.text.cap_text import cap_text, parse_cap
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from tallymark_node.cli import cluster as commands
+from tallymark_node.cli.operating import cluster as commands
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (

@@ -7,7 +7,7 @@ import pytest
 from tallymark import AggType, AlertThreshold, DimensionFilter, Held, InvalidRequestError, Totals
 from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.usage import choose_period, heard_text
+from tallymark_node.cli.querying.usage import choose_period, heard_text
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.boundaries import resolve

@@ -15,7 +15,7 @@ from tallymark import (
     Plan,
     Rollover,
 )
-from tallymark_node.cli.allowances import parse_allowances
+from tallymark_node.cli.text.allowances import parse_allowances
 
 
 @pytest.mark.parametrize(

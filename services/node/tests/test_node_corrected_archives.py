@@ -8,7 +8,7 @@ import pytest
 
 from tallymark import AggType, AsyncClient, Event, InvalidRequestError, MetricSchema, PeriodType, last_month
 from tallymark_node import dev
-from tallymark_node.cli.archived_usage import differences_from_archive
+from tallymark_node.cli.checking.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.periods.boundaries import ALL_TIME

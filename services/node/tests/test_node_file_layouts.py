@@ -92,7 +92,7 @@ def test_a_preview_of_cloud_events_names_sealed_rows(api):
 
 def test_a_person_at_a_terminal_can_name_one_account(tally, tmp_path, monkeypatch):
     """The question offers that after the columns."""
-    monkeypatch.setattr("tallymark_node.cli.ingest_run._has_terminal", lambda: True)
+    monkeypatch.setattr("tallymark_node.cli.recording.ingest_run._has_terminal", lambda: True)
     path = tmp_path / "typed.csv"
     path.write_text("day,region,typed_calls\n2025-03-01,eu,3\n")
     tally("ingest", path, "--yes", stdin="2\nkiwi\n")

@@ -37,7 +37,7 @@ from tallymark import (
 )
 from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_node import dev
-from tallymark_node.cli.archived_usage import differences_from_archive
+from tallymark_node.cli.checking.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.errors import ErrorCode

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from tallymark import AggType, Client, Event, MetricSchema, OperationType, Refused, UniqueType
-from tallymark_node.cli import recount as module
+from tallymark_node.cli.checking import recount as module
 
 DAY = 86_400 * 10**9
 

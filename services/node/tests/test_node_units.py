@@ -17,8 +17,8 @@ from tallymark import (
     Unit,
 )
 from tallymark_node import dev
-from tallymark_node.cli.amounts import InUnit, amount_text, parse_amount
-from tallymark_node.cli.rate_text import prices_text
+from tallymark_node.cli.text.amounts import InUnit, amount_text, parse_amount
+from tallymark_node.cli.text.rate_text import prices_text
 from tallymark_node.config import Settings
 from tallymark_protocol.messages import FeatureList, FeaturesResult, FeatureUpdate
 

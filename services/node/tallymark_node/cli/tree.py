@@ -12,44 +12,44 @@ from typing import Final
 
 import click
 
-from tallymark_node.cli import grants
-from tallymark_node.cli.accounts import accounts
-from tallymark_node.cli.alerts import alerts
-from tallymark_node.cli.backup import backup, restore
-from tallymark_node.cli.bills import bill, bills
-from tallymark_node.cli.caps import caps
-from tallymark_node.cli.cluster import cluster
-from tallymark_node.cli.compare import compare
-from tallymark_node.cli.corrections import corrections, explain, voided
+from tallymark_node.cli.billing.bills import bill, bills
+from tallymark_node.cli.billing.export import export
+from tallymark_node.cli.billing.senders import senders
+from tallymark_node.cli.billing.statements import statement
+from tallymark_node.cli.billing.stripe import check_stripe, stripe_stand_in
+from tallymark_node.cli.catalog.features import features
+from tallymark_node.cli.catalog.metrics import metrics
+from tallymark_node.cli.catalog.plans import plans
+from tallymark_node.cli.checking.compare import compare
+from tallymark_node.cli.checking.recount import recount
+from tallymark_node.cli.checking.verify import verify
+from tallymark_node.cli.correcting.corrections import corrections, explain, voided
+from tallymark_node.cli.correcting.loads import loads
+from tallymark_node.cli.correcting.outbox import outbox
+from tallymark_node.cli.correcting.voids import amend, void
+from tallymark_node.cli.customers import grants
+from tallymark_node.cli.customers.accounts import accounts
+from tallymark_node.cli.customers.caps import caps
+from tallymark_node.cli.customers.entitlements import entitlement
+from tallymark_node.cli.customers.subscriptions import subscribe, subscriptions
 from tallymark_node.cli.definitions.commands import apply, definitions, init, pull, rates
-from tallymark_node.cli.entitlements import entitlement
-from tallymark_node.cli.events import events
 from tallymark_node.cli.examples import EXAMPLES
-from tallymark_node.cli.export import export
-from tallymark_node.cli.features import features
-from tallymark_node.cli.ingest import ingest
-from tallymark_node.cli.keys import keys
-from tallymark_node.cli.loads import loads
-from tallymark_node.cli.metrics import metrics
-from tallymark_node.cli.move import move
-from tallymark_node.cli.operations import operations
-from tallymark_node.cli.outbox import outbox
-from tallymark_node.cli.plans import plans
-from tallymark_node.cli.recount import recount
-from tallymark_node.cli.recover import recover
-from tallymark_node.cli.send import level, send
-from tallymark_node.cli.senders import senders
+from tallymark_node.cli.operating.backup import backup, restore
+from tallymark_node.cli.operating.cluster import cluster
+from tallymark_node.cli.operating.keys import keys
+from tallymark_node.cli.operating.move import move
+from tallymark_node.cli.operating.operations import operations
+from tallymark_node.cli.operating.recover import recover
+from tallymark_node.cli.operating.status import status
+from tallymark_node.cli.operating.tls import tls
+from tallymark_node.cli.operating.webhooks import webhooks
+from tallymark_node.cli.querying.alerts import alerts
+from tallymark_node.cli.querying.events import events
+from tallymark_node.cli.querying.usage import top, usage
+from tallymark_node.cli.recording.ingest import ingest
+from tallymark_node.cli.recording.send import level, send
 from tallymark_node.cli.serve import bench, demo, dev, run
 from tallymark_node.cli.servers_for_tests import servers_for_tests
-from tallymark_node.cli.statements import statement
-from tallymark_node.cli.status import status
-from tallymark_node.cli.stripe import check_stripe, stripe_stand_in
-from tallymark_node.cli.subscriptions import subscribe, subscriptions
-from tallymark_node.cli.tls import tls
-from tallymark_node.cli.usage import top, usage
-from tallymark_node.cli.verify import verify
-from tallymark_node.cli.voids import amend, void
-from tallymark_node.cli.webhooks import webhooks
 
 _GRANTS: Final = click.Group("grants", help="Grant accounts allowances and credits.")
 _CHECK: Final = click.Group("check", help="Verify stored data, totals and statements.")

@@ -22,7 +22,7 @@ function ratesOf({ metric, rate = 1, by, rates = {}, otherwise }, nameOf) {
   return [...Object.entries(rates).map(([value, one]) => [`${name} with ${by} = ${value}`, one]), [`${name} with any other ${by}`, otherwise]];
 }
 
-/** Returns a function that says a rate as a price, and the words for the quantity that suits rates up to `highest`. `cli/rate_text.py` has the same rule. */
+/** Returns a function that says a rate as a price, and the words for the quantity that suits rates up to `highest`. `cli/text/rate_text.py` has the same rule. */
 function pricing({ name, decimals }, highest) {
   const [count, per] = !highest || highest * 100 >= 10 ** decimals ? [1n, "each"] : highest * 1_000 >= 10 ** decimals ? [1_000n, "per thousand"] : [1_000_000n, "per million"];
   return [(rate) => inUnit(scaled(BigInt(rate) * count, decimals), name), per];

@@ -18,15 +18,15 @@ from tallymark_node.cli.common import (
     failure,
     tell,
 )
-from tallymark_node.cli.effects import many
+from tallymark_node.cli.correcting.effects import many
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from tallymark import AsyncClient
+    from tallymark_node.cli.catalog.what_if import Preview
     from tallymark_node.cli.definitions.changes import Change
     from tallymark_node.cli.definitions.file import DefinitionsFile
-    from tallymark_node.cli.what_if import Preview
 
 TEMPLATES: Final = ("api", "ai", "seats")
 _DEFAULT_FILE: Final = "tallymark.toml"

@@ -8,9 +8,9 @@ import click
 from msgspec.structs import replace
 
 from tallymark import AsyncClient, Feature, Plan
-from tallymark_node.cli.allowances import feature_measures
+from tallymark_node.cli.catalog.what_if import Preview, preview_of
 from tallymark_node.cli.definitions.changes import Change
-from tallymark_node.cli.what_if import Preview, preview_of
+from tallymark_node.cli.text.allowances import feature_measures
 
 
 async def replays_of(

@@ -11,7 +11,6 @@ from tallymark import AsyncClient, EventSource, Feature, MetricSchema, Period, P
 from tallymark.reading.kept_time import in_kept_time, unless_deleted
 from tallymark_alerts.webhooks.calls import check_secret
 from tallymark_documents import values
-from tallymark_node.cli.allowances import feature_decimals
 from tallymark_node.cli.definitions.absent import ACCOUNTS_COUNTED_MAX, Usage, metrics_of, reasons_to_stay
 from tallymark_node.cli.definitions.changes import Change, changes_of
 from tallymark_node.cli.definitions.entries import (
@@ -23,6 +22,7 @@ from tallymark_node.cli.definitions.entries import (
     WebhookEntry,
 )
 from tallymark_node.cli.definitions.file import at, definitions_of
+from tallymark_node.cli.text.allowances import feature_decimals
 from tallymark_protocol.messages import LoadList, LoadsResult
 from tallymark_protocol.periods.boundaries import ALL_TIME
 

@@ -37,7 +37,7 @@ from tallymark_node import output
 from tallymark_node.cli.demo import git_log
 from tallymark_node.cli.demo.git_log import Change
 from tallymark_node.cli.demo.server import Outcome, ServerOptions, bar, serve, show_alerts
-from tallymark_node.cli.usage import group_text
+from tallymark_node.cli.querying.usage import group_text
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import RealClock

@@ -17,9 +17,9 @@ import msgspec
 
 from tallymark import AsyncClient, MetricSchema
 from tallymark_node import output
-from tallymark_node.cli.alerts import ALERT_COLUMNS, alert_row, all_alerts
 from tallymark_node.cli.common import Units, clocks
 from tallymark_node.cli.launcher import until
+from tallymark_node.cli.querying.alerts import ALERT_COLUMNS, alert_row, all_alerts
 from tallymark_node.config import load
 
 ALERTS_SHOWN: Final = 6

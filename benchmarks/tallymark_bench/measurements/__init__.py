@@ -1,0 +1,1 @@
+"""The measurements behind the table's rows, one module for each subject."""

@@ -1,0 +1,124 @@
+"""Measures the cost of takes and grants, compared with plain events."""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, PeriodType
+from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.closed_loop import closed_loop
+from tallymark_bench.harness.figures import Figure, Options
+from tallymark_protocol.definitions.features import grant_event
+
+Call = Callable[[int], Awaitable[int]]  # as in `closed_loop`
+
+PAIRS: Final = 8  # of alternating loads
+_ACCOUNTS: Final = 1_000
+_GRANTED: Final = 10**12
+_CALL_EVENTS: Final = 10_000
+
+
+async def takes(options: Options) -> AsyncIterator[Figure]:
+    """Measure `take` beside plain calls with one event, in turn on one server."""
+    with measured_server.fresh() as server:
+        async with AsyncClient([server.address]) as client:
+            await client.metrics.create(MetricSchema(code="plain"))
+            await _create_feature(client)
+            await client.ingest(
+                [grant_event(account, "calls", _GRANTED, id="plan") for account in range(_ACCOUNTS)]
+            )
+
+            async def plain(number: int) -> int:
+                event = Event(account_id=number % _ACCOUNTS, metric_code="plain")
+                return (await client.ingest([event])).n_stored
+
+            async def take(number: int) -> int:
+                return int(bool(await client.take(number % _ACCOUNTS, "calls")))
+
+            name = "take: times the time of a call with one plain event"
+            for callers, wanted in ((1, "<= 1.2"), (64, "<= 1.25")):
+                yield await time_ratio(
+                    name, take, plain, callers=callers, seconds=options.seconds, wanted=wanted
+                )
+
+
+async def time_ratio(
+    name: str, call: Call, baseline: Call, *, callers: int, seconds: float, wanted: str
+) -> Figure:
+    """Return the time of a call as a ratio to that of a baseline.
+
+    Their loads alternate, and each runs for `seconds` in all.
+    """
+    ratios, medians_ms = [], []
+    for _ in range(PAIRS):
+        pair = [
+            await closed_loop(one, callers=callers, seconds=seconds / PAIRS, warm_seconds=0.2)
+            for one in (baseline, call)
+        ]
+        ratios.append(pair[0].calls_per_second / pair[1].calls_per_second)
+        medians_ms.append(pair[1].p50_ms)
+    return Figure(
+        name=name,
+        figure=f"{statistics.median(ratios):.2f}",
+        wanted=wanted,
+        batch="1",
+        in_flight=str(callers),
+        p50=f"{statistics.median(medians_ms):.2f} ms",
+        note=f"median of {PAIRS} pairs, of {min(ratios):.2f} to {max(ratios):.2f}",
+    )
+
+
+async def grants(options: Options) -> AsyncIterator[Figure]:
+    """Measure what accounts' grants add to the memory and the start of a server with as many plain events."""
+    plain_memory, plain_start = await _loaded(
+        options.accounts, lambda account: Event(account, "plain", 1_000, id="plan")
+    )
+    memory, start = await _loaded(
+        options.accounts, lambda account: grant_event(account, "calls", 1_000, every="month", id="plan")
+    )
+    what = f"{options.accounts:,} accounts with grants"
+    yield Figure(
+        name=f"{what}, memory beyond that of events",
+        figure=f"{(memory - plain_memory) / 10**6:.0f} MB",
+        wanted="<= 150 MB",
+        note=f"of {memory / 10**6:.0f} MB in all",
+    )
+    yield Figure(
+        name=f"{what}, a start beyond that with events",
+        figure=f"{start - plain_start:+.2f} s",
+        wanted="<= +2 s",
+        note=f"of {start:.2f} s in all",
+    )
+
+
+async def _loaded(accounts: int, event_of: Callable[[int], Event]) -> tuple[int, float]:
+    """Store an event for each account of a new server.
+
+    Return the memory that they take, and the time of the next start.
+    """
+    with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
+        server = measured_server.start(Path(folder))
+        async with AsyncClient([server.address]) as client:
+            await _create_feature(client)
+            await client.metrics.create(
+                MetricSchema(code="plain", agg_type=AggType.SUM, period_type=PeriodType.LIFETIME)
+            )
+            before = measured_server.own_memory_bytes(server.process.pid)
+            for first in range(0, accounts, _CALL_EVENTS):
+                last = min(first + _CALL_EVENTS, accounts)
+                await client.ingest([event_of(account) for account in range(first, last)])
+            memory = measured_server.own_memory_bytes(server.process.pid) - before
+        server.stop()
+        server = measured_server.start(Path(folder))
+        start = server.start_s
+        server.stop()
+    return memory, start
+
+
+async def _create_feature(client: AsyncClient) -> None:
+    await client.metrics.create(MetricSchema(code="calls"))
+    await client.features.create(Feature(code="calls", draws=[Draw("calls")]))

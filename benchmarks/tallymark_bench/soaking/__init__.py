@@ -1,0 +1,1 @@
+"""The soak test: its load, its probe, and its check of the stored totals."""

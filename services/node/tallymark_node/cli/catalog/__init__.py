@@ -1,0 +1,1 @@
+"""The commands that define metrics, features and plans one at a time."""

@@ -1,0 +1,406 @@
+"""`tallymark plans`: define plans, list their subscribers, and migrate subscribers between versions."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli.common import Options, client_command, confirm, connected
+from tallymark_node.cli.correcting.effects import many, migration_advice
+from tallymark_node.cli.customers.subscriptions import show_subscriptions
+from tallymark_node.cli.text import allowances, cap_text
+from tallymark_node.cli.text.allowances import allowance_text, allowances_text, feature_measures
+from tallymark_node.cli.text.amounts import Measures, decimals_by_feature
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from tallymark import Allowance, Migration, Plan
+
+
+@click.group(short_help="Define plans, and migrate their subscribers.")
+def plans() -> None:
+    """Define plans: named sets of allowances to which accounts subscribe."""
+
+
+_DEFINITION = (
+    click.argument("code"),
+    click.option(
+        "--feature",
+        "features",
+        multiple=True,
+        metavar=allowances.METAVAR,
+        help="What the plan includes of a feature: api=50000/month, api=unlimited, a one-time amount such as credits=500, "
+        "or sso for on/off access. The terms are soft, overage=AMOUNT (soft, with a maximum), per-seat, "
+        "rollover, "
+        "rollover=MAX and rollover-months=N. Repeatable.",
+    ),
+    click.option(
+        "--cap",
+        "caps",
+        multiple=True,
+        metavar=f"FEATURE/{cap_text.METAVAR}",
+        help="Cap on one of the plan's features, such as api/daily=50/day or api/member=10/hour,per=member. The terms "
+        f"are {cap_text.TERMS}. Repeatable.",
+    ),
+    click.option("--name", default="", help="Display name."),
+    click.option("--description", default="", help="Free-text description."),
+    click.option(
+        "--kind",
+        type=click.Choice(("base", "add_on", "pack")),
+        default="base",
+        show_default=True,
+        help="A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants a pack once.",
+    ),
+    click.option("--group", default="", help="Plans of one kind and group replace each other."),
+    click.option("--default", is_flag=True, help="The plan holds for every account without a subscription."),
+    click.option(
+        "--term",
+        type=click.Choice(("month", "year")),
+        help="What one payment covers. Cancellations and downgrades wait for its end. [default: unchanged, or month]",
+    ),
+    click.option(
+        "--stripe-price",
+        "stripe_prices",
+        multiple=True,
+        metavar="PRICE",
+        help="ID or lookup key of a Stripe price that stands for the plan; repeatable.",
+    ),
+    click.option(
+        "--valid-days", type=int, metavar="DAYS", help="A pack's credits expire after this many days."
+    ),
+)
+
+
+def _with_definition(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a command the arguments of `_defined`."""
+    for parameter in reversed(_DEFINITION):
+        command = parameter(command)
+    return command
+
+
+def _defined(
+    measures: Measures,
+    before: Mapping[str, Allowance],
+    features: tuple[str, ...],
+    stripe_prices: tuple[str, ...],
+    caps: tuple[str, ...],
+    removed_caps: tuple[str, ...] = (),
+    **rest: Any,
+) -> Plan:
+    """Return the plan that a command's arguments define.
+
+    It keeps the caps of `before` that they don't name.
+    """
+    from msgspec.structs import replace
+
+    from tallymark import Plan
+
+    included = allowances.parse_allowances(features, measures)
+    given, removed = _by_feature("--cap", caps), _by_feature("--remove-cap", removed_caps)
+    for code in dict.fromkeys([*before, *given, *removed]):
+        old = before[code].caps if code in before else []
+        measure = allowances.measure_in(code, measures)
+        new = cap_text.changed_caps(old, given.get(code, []), removed.get(code, []), measure)
+        if code in included:
+            included[code] = replace(included[code], caps=new)
+        elif new:
+            advice = "" if code in given else f", or --remove-cap {code}/{new[0].code}"
+            raise click.UsageError(
+                f"the cap {new[0].code!r} needs the feature {code!r} in the plan: give --feature "
+                f"{code}=AMOUNT{advice}"
+            )
+    return Plan(features=included, stripe_prices=[*stripe_prices], **rest)
+
+
+def _by_feature(option: str, items: tuple[str, ...]) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for item in items:
+        feature, slash, rest = item.partition("/")
+        if not slash or "=" in feature:
+            raise click.UsageError(f"{option} {item}: name the feature first, as in FEATURE/{item}")
+        found.setdefault(feature, []).append(rest)
+    return found
+
+
+def _json(plan: Plan, measures: Measures) -> Any:
+    import msgspec
+
+    from tallymark_documents.plans import plan_document
+
+    return msgspec.to_builtins(plan_document(plan, decimals_by_feature(measures)))
+
+
+def _report(options: Options, plan: Plan, measures: Measures, text: str) -> None:
+    from tallymark_node import output
+
+    if options.as_json:
+        output.document(_json(plan, measures))
+    else:
+        output.line(text)
+
+
+@plans.command()
+@_with_definition
+@client_command
+async def create(options: Options, term: str | None, **definition: Any) -> None:
+    """Create the plan CODE."""
+    from tallymark import AlreadyExistsError
+
+    async with connected(options) as client:
+        measures = await feature_measures(client)
+        plan = _defined(measures, {}, term=term or "month", **definition)
+        try:
+            plan, text = await client.plans.create(plan), f"created plan {plan.code}"
+        except AlreadyExistsError as error:
+            if not error.identical:
+                raise
+            plan = await client.plans.get(plan.code)
+            text = f"plan {plan.code} already exists with the same definition"
+    _report(options, plan, measures, text)
+
+
+@plans.command(short_help="Replace a plan's definition with a new version.")
+@_with_definition
+@click.option(
+    "--remove-cap", "removed_caps", multiple=True, metavar="FEATURE/CODE", help="Remove this cap; repeatable."
+)
+@client_command
+async def update(options: Options, term: str | None, **definition: Any) -> None:
+    """Replace the whole definition of the plan CODE with a new version.
+
+    Subscribers keep their version until you migrate them. Accounts on the default plan get the new version
+    immediately. The plan keeps its term without --term, and its caps, unless --cap replaces one with the same
+    code or --remove-cap names it.
+    """
+    async with connected(options) as client:
+        measures = await feature_measures(client)
+        before = await client.plans.get(definition["code"])
+        plan = await client.plans.update(
+            _defined(measures, before.features, term=term or before.term, **definition)
+        )
+        counts = (await client.plans.subscriber_counts()).get(plan.code, {})
+    text = f"updated plan {plan.code} to version {plan.version}"
+    if plan.version == before.version:
+        text = f"plan {plan.code} is unchanged, at version {plan.version}"
+    if behind := sum(count for version, count in counts.items() if version < plan.version):
+        text += f"; {migration_advice(plan.code, behind)}"
+    _report(options, plan, measures, text)
+
+
+def _kind(plan: Plan) -> str:
+    return (
+        plan.kind
+        + ", default" * plan.default
+        + ", yearly" * (plan.term == "year")
+        + f", group {plan.group}" * bool(plan.group)
+    )
+
+
+@plans.command("list")
+@client_command
+async def list_(options: Options) -> None:
+    """List the current version of every plan."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        found, measures = await client.plans.list(), await feature_measures(client)
+        counts = await client.plans.subscriber_counts()
+    if options.as_json:
+        output.document(
+            [{**_json(plan, measures), "subscribers": counts.get(plan.code, {})} for plan in found]
+        )
+    elif not found:
+        output.line("there are no plans yet; create one with `tallymark plans create CODE`")
+    else:
+        rows = [
+            (
+                plan.code,
+                str(plan.version),
+                _kind(plan),
+                allowances_text(plan.features, measures),
+                f"{sum(counts.get(plan.code, {}).values()):,}",
+            )
+            for plan in found
+        ]
+        output.table(("plan", "version", "kind", "includes", "subscribers"), rows, numbers={1, 4})
+
+
+@plans.command(short_help="Show a plan and its versions.")
+@click.argument("code")
+@click.option("--version", type=int, metavar="N", help="Show this version. [default: the current one]")
+@client_command
+async def show(options: Options, code: str, version: int | None) -> None:
+    """Show the plan CODE, and the number of subscribers of each of its versions."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        plan, measures = await client.plans.get(code, version=version), await feature_measures(client)
+        versions = await client.plans.versions(code)
+        counts = (await client.plans.subscriber_counts()).get(code, {})
+    if options.as_json:
+        output.document({**_json(plan, measures), "subscribers": counts})
+        return
+    facts = [
+        ("plan", f"{plan.code}, version {plan.version}"),
+        ("name", plan.name),
+        ("description", plan.description),
+        ("kind", _kind(plan)),
+        ("Stripe prices", ", ".join(plan.stripe_prices)),
+        ("valid for", many(plan.valid_days, "day") if plan.valid_days else ""),
+        *(
+            (f"feature {name}", allowance_text(one, measures.get(name)))
+            for name, one in plan.features.items()
+        ),
+    ]
+    output.facts(fact for fact in facts if fact[1])
+    output.line()
+    rows = [
+        (str(one.version), allowances_text(one.features, measures), f"{counts.get(one.version, 0):,}")
+        for one in versions
+    ]
+    output.table(("version", "includes", "subscribers"), rows, numbers={0, 2})
+
+
+@plans.command(short_help="Delete a plan that has no subscribers.")
+@click.argument("code")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@client_command
+async def delete(options: Options, code: str, yes: bool) -> None:
+    """Delete the plan CODE, which must have no subscribers. Earlier bills still name it."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        plan = await client.plans.get(code)
+        if not yes:
+            loss = " Accounts without a subscription lose its allowances." * plan.default
+            confirm(f"Delete plan {code}?{loss}")
+        await client.plans.delete(code)
+    if options.as_json:
+        output.document({"deleted": code})
+    else:
+        output.line(f"deleted plan {code}")
+
+
+@plans.command(short_help="List the subscribers of a plan.")
+@click.argument("code", required=False)
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Show at most N subscriptions. [default: 100; all with --json]",
+)
+@client_command
+async def subscribers(options: Options, code: str | None, limit: int | None) -> None:
+    """List the current and scheduled subscriptions to the plan CODE, or to all plans."""
+    import msgspec
+
+    from tallymark_documents.plans import subscription_document
+    from tallymark_node import output
+
+    limit = limit or (None if options.as_json else 100)
+    rows, listed, count = [], output.LongList(), 0
+    async with connected(options) as client:
+        if code is not None:
+            await client.plans.get(code)
+        measures = await feature_measures(client)
+        async for one in client.plans.subscribers(code):
+            count += 1
+            if limit is not None and count > limit:
+                break
+            if options.as_json:
+                listed.add(msgspec.to_builtins(subscription_document(one, decimals_by_feature(measures))))
+            else:
+                rows.append(one)
+    if options.as_json:
+        listed.end()
+    elif rows:
+        show_subscriptions(sorted(rows, key=lambda one: one.account), measures, with_accounts=True)
+    else:
+        output.line("there are no subscribers")
+    if limit is not None and count > limit:
+        output.say_more("there are more subscribers: raise --limit", as_json=options.as_json)
+
+
+@plans.command(short_help="Move a plan's subscribers to another version.")
+@click.argument("code")
+@click.option(
+    "--version", type=int, metavar="N", help="The version that subscribers get. [default: the current one]"
+)
+@click.option(
+    "--from-version",
+    type=int,
+    metavar="N",
+    help="Migrate only the subscribers of this version. [default: all earlier versions]",
+)
+@click.option(
+    "--when",
+    type=click.Choice(("now", "month_end", "term_end")),
+    help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each account's term]",
+)
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@client_command
+async def migrate(
+    options: Options, code: str, version: int | None, dry_run: bool, yes: bool, **scope: Any
+) -> None:
+    """Move the subscribers of the plan CODE to another version, after a preview.
+
+    They keep their usage, rollover, quantity and overrides. The preview replays their last three months under
+    that version.
+    """
+    import msgspec
+
+    from tallymark_documents.plans import migration_document
+    from tallymark_node import output
+    from tallymark_node.cli.catalog.what_if import Preview, preview_of
+
+    async with connected(options) as client:
+        measures = await feature_measures(client)
+        found = await client.plans.migrate(code, version=version, preview=True, **scope)
+        replay = Preview([])
+        if found.accounts and (dry_run or not yes):
+            plan, versions = (
+                await client.plans.get(code, version=found.version),
+                {*found.at_once, *found.scheduled},
+            )
+            replay = await preview_of(client, plan, measures, versions=sorted(versions))
+        if not options.as_json:
+            _show_preview(found, measures)
+            for line in replay.lines:
+                output.line(output.printable(line))
+        if is_run := bool(found.accounts) and not dry_run:
+            if not yes:
+                confirm(f"Migrate {many(found.accounts, 'account')} to version {found.version} of {code}?")
+            found = await client.plans.migrate(code, version=found.version, **scope)
+    if options.as_json:
+        document = msgspec.to_builtins(migration_document(found, decimals_by_feature(measures)))
+        output.document(document | {"what_if": replay.document})
+    elif is_run:
+        later = (
+            f"; the change is scheduled for {count:,} of them"
+            if (count := sum(found.scheduled.values()))
+            else ""
+        )
+        output.line(f"migrated {many(found.accounts, 'account')} to version {found.version}{later}")
+
+
+def _show_preview(found: Migration, measures: Measures) -> None:
+    from tallymark_node import output
+
+    if not found.accounts:
+        output.line(f"no subscriber of {found.plan} has to be migrated to version {found.version}")
+    for version in sorted({*found.at_once, *found.scheduled}):
+        at_once, later = found.at_once.get(version, 0), found.scheduled.get(version, 0)
+        output.line(
+            f"version {version} -> {found.version}: {many(at_once, 'account')} immediately, {later:,} "
+            "scheduled"
+        )
+        for one in found.changes:
+            if one.from_version == version:
+                before, after = (
+                    "not included" if side is None else allowance_text(side, measures.get(one.feature))
+                    for side in (one.before, one.after)
+                )
+                output.line(f"  {one.feature}: {before} -> {after}")

@@ -1,0 +1,273 @@
+"""`tallymark corrections list`, `revert` and `voided`, and `tallymark bills explain`, which breaks a total down."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    LOCAL_INSTANT,
+    Options,
+    Units,
+    client_command,
+    clocks,
+    connected,
+    metric,
+)
+from tallymark_node.cli.correcting.effects import EffectShown, many
+from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
+from tallymark_node.cli.text.feature_usage import refusals_json, show_refusals
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, Correction, Period
+
+_STATES = {"in_force": "in force", "reverted": "reverted", "incomplete": "incomplete"}
+
+
+def period_options(function: Any, default: str = "current") -> Any:
+    """Add the options for a period."""
+    for decorator in (
+        click.option(
+            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive)."
+        ),
+        click.option(
+            "--from", "start_ns", type=LOCAL_INSTANT, metavar="WHEN", help="Start of the time range."
+        ),
+        click.option(
+            "--period",
+            type=PeriodName(),
+            metavar=PERIODS_SHOWN,
+            help=f"Billing period, calendar month, or all time. [default: {default}]",
+        ),
+    ):
+        function = decorator(function)
+    return function
+
+
+@click.command(short_help="Show what an account's total is made of.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("code", metavar="METRIC")
+@period_options
+@client_command
+async def explain(
+    options: Options,
+    account: int | str,
+    code: str,
+    period: str | None,
+    start_ns: int | None,
+    end_ns: int | None,
+) -> None:
+    """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show what was refused."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        schema = await metric(client, code)
+        bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
+        found = await client.explain(account, code, bounds)
+        made = await _corrections_in(client, account, code, found.period)
+        adjustments = await client.adjustments.list(code, account=account, settled=True) if made else ()
+    refused = found.refused
+    rejected = {reason.name.lower(): count for reason, count in refused.rejected.items()}
+    if options.as_json:
+        output.document(
+            {
+                "account": str(account),
+                "metric": code,
+                "period": output.period_json(found.period.start_ns, found.period.end_ns),
+                "total": _shown(found.value.total),
+                "events": found.value.count,
+                "lines": [
+                    {
+                        "kind": line.kind,
+                        "load": line.load or None,
+                        "total": _shown(line.value.total),
+                        "events": line.value.count,
+                        **({"account": line.account} if line.account else {}),
+                    }
+                    for line in found.lines
+                ],
+                "duplicates": refused.duplicates,
+                "rejected": rejected,
+                **({} if found.closed is None else {"closed": _shown(found.closed.total)}),
+                **refusals_json(found.refusals),
+                **({"corrections": [_correction_json(one) for one in made]} if made else {}),
+            }
+        )
+        return
+    names = {"events": "events", "voided": "voided events", "load": "load"}
+    rows = [
+        (
+            f"{names[line.kind]} {line.load}".strip() + (f" of {line.account}" if line.account else ""),
+            ("-" if line.kind == "voided" else "") + f"{line.value.total or 0:,}",
+            f"{line.value.count:,}",
+        )
+        for line in found.lines
+    ]
+    output.table(
+        ("part", "total", "events"),
+        [*rows, ("(total)", f"{found.value.total or 0:,}", f"{found.value.count:,}")],
+        numbers={1, 2},
+    )
+    if found.closed is not None:
+        output.line(f"the closed bill shows {found.closed.total or 0:,}: later changes are adjustments")
+    for one in made:
+        why = f": {one.reason}" if one.reason else ""
+        output.line(
+            output.printable(
+                f"the correction {one.name!r} ({_STATES[one.state]}) covers {many(one.events, 'event')}{why}"
+            )
+        )
+    if found.closed is None and any(_overlap(one.change.period, found.period) for one in adjustments):
+        output.line(
+            "sealed totals keep the corrected events: `tallymark bills adjustments --all` lists their "
+            "adjustments"
+        )
+    if refused.duplicates:
+        output.line(f"{refused.duplicates:,} duplicate events were ignored")
+    for name, count in rejected.items():
+        output.line(f"{count:,} events were refused: {name.replace('_', ' ')}")
+    show_refusals(found.refusals, schema.places or 0)
+
+
+@click.command(short_help="List an account's voided events.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("code", metavar="METRIC")
+@client_command
+async def voided(options: Options, account: int | str, code: str) -> None:
+    """List ACCOUNT's voided events of METRIC, with the reasons. The list includes amended events."""
+    from tallymark_node import output
+    from tallymark_node.cli.querying.events import event_json, event_row
+
+    async with connected(options) as client:
+        units = Units([await metric(client, code)], scaled=False)
+        found = [one async for one in client.list_voided(account, code)]
+    if options.as_json:
+        output.document([{**event_json(one.event, units), "reason": one.reason} for one in found])
+    elif found:
+        rows = []
+        for one in found:
+            time, _, value, properties, _, place = event_row(one.event, units)
+            rows.append((time, value, properties, place, one.reason))
+        output.table(("time (UTC)", "value", "properties", "place", "reason"), rows, numbers={1})
+    else:
+        output.line(f"no event of {account} was voided in {code}")
+
+
+@click.group(short_help="Void or amend events, and revert corrections.")
+def corrections() -> None:
+    """Void or amend stored events. A correction of many events has a name and can be reverted."""
+
+
+@corrections.command("list")
+@click.argument("code", metavar="METRIC")
+@click.option("--account", type=ACCOUNT, help="Only corrections of this account's events.")
+@client_command
+async def list_(options: Options, code: str, account: int | str | None) -> None:
+    """List the corrections of METRIC, oldest first."""
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    async with connected(options) as client:
+        zone = (await clocks(client, [await metric(client, code)])).get(code)
+        found = await client.corrections.list(code, account=account)
+    if options.as_json:
+        output.document([_correction_json(one) for one in found])
+    elif found:
+        rows = [
+            (
+                one.name,
+                _STATES[one.state],
+                f"{one.events:,}",
+                output.span(one.period.start_ns, one.period.end_ns, zone),
+                output.moment(to_ns(one.created_at)),
+                one.author,
+                one.reason,
+            )
+            for one in found
+        ]
+        output.table(
+            ("correction", "state", "events", "event times", "created (UTC)", "by", "reason"),
+            rows,
+            numbers={2},
+        )
+    else:
+        output.line(f"{code} has no matching corrections")
+
+
+@corrections.command()
+@click.argument("code", metavar="METRIC")
+@click.argument("name")
+@click.option(
+    "--account",
+    type=ACCOUNT,
+    help="The correction's account; required if your key is restricted to accounts.",
+)
+@client_command
+async def revert(options: Options, code: str, name: str, account: int | str | None) -> None:
+    """Revert a correction permanently.
+
+    The events of the correction NAME count for METRIC again, unless other corrections cover them.
+    """
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        await metric(client, code)
+        shown = await EffectShown.of(client)
+        effect = await client.corrections.revert(code, name, account=account)
+        erased = (await client.corrections.get(code, name, account=account)).erased_accounts
+    if options.as_json:
+        output.document(shown.json(effect))
+    elif effect.is_new:
+        output.line(f"reverted {output.printable(name)}, which covered {many(effect.events, 'event')}")
+        shown.changes(effect)
+        if effect.terms.with_load:
+            output.line(
+                f"the load {effect.terms.with_load} was reverted first: the totals before and after both "
+                "exclude it"
+            )
+        if erased:
+            output.line(f"the totals of {many(erased, 'erased account')} stay as they are")
+    else:
+        output.line(f"{output.printable(name)} is already reverted")
+
+
+async def _corrections_in(
+    client: AsyncClient, account: int | str, code: str, period: Period
+) -> list[Correction]:
+    """Return an account's corrections that concern a period, except the reverted ones."""
+    from tallymark import InvalidRequestError
+    from tallymark.answers.feature_usage import is_unknown_call
+
+    try:
+        found = await client.corrections.list(code, account=account)
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return []
+        raise
+    return [one for one in found if one.state != "reverted" and _overlap(one.period, period)]
+
+
+def _overlap(one: Period, other: Period) -> bool:
+    return one.start_ns < other.end_ns and other.start_ns < one.end_ns
+
+
+def _correction_json(one: Correction) -> dict[str, Any]:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    return {
+        "name": one.name,
+        "state": one.state,
+        "events": one.events,
+        "period": output.period_json(one.period.start_ns, one.period.end_ns),
+        "reason": one.reason,
+        "author": one.author,
+        "created_at": output.iso(to_ns(one.created_at)),
+        "reverted_at": one.reverted_at and output.iso(to_ns(one.reverted_at)),
+    }
+
+
+def _shown(total: Any) -> str | None:
+    return None if total is None else str(total)

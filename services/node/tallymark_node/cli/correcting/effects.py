@@ -1,0 +1,229 @@
+"""Formats the effect of a correction, and adjustments, as tables and JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from tallymark_node.cli.common import Units, clocks
+from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
+from tallymark_protocol.metric_kinds import PLANS_CODE
+
+if TYPE_CHECKING:
+    from tallymark import Adjustment, AsyncClient, CorrectionEffect, TotalChange
+    from tallymark_protocol.periods.zones import ZoneTable
+
+_CHANGES: Final = 20  # in a table
+_EXAMPLES: Final = 5
+
+
+def many(count: int, noun: str) -> str:
+    """Return a number with its noun."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def migration_advice(code: str, subscribers: int) -> str:
+    """Return the sentence on the subscribers who stay on earlier versions of a plan."""
+    return (
+        f"{many(subscribers, 'subscriber')} keep{'s' * (subscribers == 1)} an earlier version until you run "
+        f"`tallymark plans migrate {code}`"
+    )
+
+
+def cause_of(one: Adjustment) -> str:
+    """Return what has made an adjustment."""
+    if one.change.metric_code == PLANS_CODE:
+        return "backdated subscription"
+    return (
+        f"revert of {one.correction}" if one.is_revert else one.correction or "late, voided or loaded usage"
+    )
+
+
+class EffectShown(NamedTuple):
+    """Shows changes of totals in the units and time zones of their metrics."""
+
+    units: Units
+    totals: dict[str, int]  # by metric the decimals of its totals
+    zones: dict[str, ZoneTable]
+
+    @classmethod
+    async def of(cls, client: AsyncClient) -> EffectShown:
+        """Read the units and zones of all metrics."""
+        schemas = await client.metrics.list()
+        totals = {schema.code: schema.total_decimals for schema in schemas}
+        units = Units(schemas, scaled=False, names=await unit_names(client))
+        return cls(units, totals, await clocks(client, schemas))
+
+    def preview(self, effect: CorrectionEffect) -> None:
+        """Print which events a correction would cover, and which totals would change."""
+        from tallymark_node import output
+        from tallymark_node.cli.querying.events import event_row
+
+        done = "voided" if effect.terms.amendment is None else "amended"
+        again = (
+            f"; other corrections already cover {effect.out_already:,} of them" if effect.out_already else ""
+        )
+        output.line(f"{many(effect.events, 'event')} would be {done}{again}. For example:")
+        rows = []
+        for number, event in enumerate(effect.examples[:_EXAMPLES]):
+            time, _, value, properties, event_id, place = event_row(event, self.units)
+            first = effect.firsts[number] if effect.firsts else None
+            repeated = () if first is None else (first.id_text or f"{first.partition}:{first.offset}",)
+            rows.append((event.account, time, value, properties, event_id, place, *repeated))
+        columns = (
+            "account",
+            "time (UTC)",
+            "value",
+            "properties",
+            "id",
+            "place",
+            *(("duplicate of",) if effect.firsts else ()),
+        )
+        output.table(columns, rows, numbers={2})
+        output.line()
+        self.changes(effect)
+        if effect.joined:
+            output.line(
+                output.printable(
+                    "the bill also includes events of joined accounts, which this correction doesn't cover: "
+                    f"{', '.join(effect.joined)}. Correct each of those accounts too"
+                )
+            )
+
+    def changes(self, effect: CorrectionEffect) -> None:
+        """Print the totals that change."""
+        from tallymark_node import output
+
+        if not effect.change_count:
+            output.line("no total changes")
+            return
+        rows = [
+            (*self._cells(change), "closed: an adjustment" * change.is_sealed)
+            for change in effect.changes[:_CHANGES]
+        ]
+        output.table(
+            ("account", "metric", "period", "before", "after", "difference", ""), rows, numbers={3, 4, 5}
+        )
+        if effect.change_count > len(rows):
+            output.line(f"and {many(effect.change_count - len(rows), 'more total')}")
+        if any(change.is_sealed for change in effect.changes):
+            output.line("closed bills don't change: `tallymark bills adjustments` lists the adjustments")
+        for code in effect.uncorrected:
+            output.line(
+                f"{code} was backfilled without these events: the server backfills it again; see `tallymark "
+                "operations`"
+            )
+
+    def adjustments(self, found: Sequence[Adjustment]) -> None:
+        """Print adjustments."""
+        from tallymark_node import output
+
+        rows = [
+            (
+                one.id,
+                *cells,
+                cause_of(one),
+                "open" if one.settled_by is None else f"{one.settled_by.replace('_', ' ')} {one.reference}",
+            )
+            for one in found
+            for cells in self._adjustment_cells(one)
+        ]
+        output.table(
+            (
+                "adjustment",
+                "account",
+                "metric",
+                "period",
+                "before",
+                "after",
+                "difference",
+                "correction",
+                "settled",
+            ),
+            rows,
+            numbers={4, 5, 6},
+        )
+
+    def _adjustment_cells(self, one: Adjustment) -> list[tuple[str, ...]]:
+        """Return the cells of an adjustment's rows: one row, or one for each plan line whose quantity it changes."""
+        from tallymark_node import output
+
+        if one.change.metric_code != PLANS_CODE or not one.plans:
+            return [self._cells(one.change)]
+        return [
+            (
+                one.change.account,
+                f"{PLANS_CODE}: {line.plan}",
+                output.span(line.period.start_ns, line.period.end_ns, None),
+                "",
+                "",
+                f"{line.quantity:+,}",
+            )
+            for line in one.plans
+        ]
+
+    def _cells(self, change: TotalChange) -> tuple[str, ...]:
+        from tallymark_node import output
+
+        code = change.metric_code
+        measure = measure_of(self.totals.get(code, 0), self.units.name_of(code))
+        before, after, difference = (
+            output.NOTHING if total is None else amount_text(total, measure)
+            for total in (change.before, change.after, change.difference)
+        )
+        period = output.span(change.period.start_ns, change.period.end_ns, self.zones.get(code))
+        return change.account, code, period, before, after, "+" * (change.difference > 0) + difference
+
+    def json(self, effect: CorrectionEffect) -> dict[str, Any]:
+        """Return what a correction changes, for JSON."""
+        from tallymark_node.cli.querying.events import event_json
+
+        return {
+            "name": effect.terms.name or None,
+            "is_new": effect.is_new,
+            "events": effect.events,
+            "out_already": effect.out_already,
+            "changes": [self._change_json(change) for change in effect.changes],
+            "change_count": effect.change_count,
+            "examples": [event_json(event, self.units) for event in effect.examples],
+            "firsts": [event_json(event, self.units) for event in effect.firsts],
+            "uncorrected": effect.uncorrected,
+            **({"joined": effect.joined} if effect.joined else {}),
+        }
+
+    def adjustment_json(self, one: Adjustment) -> dict[str, Any]:
+        """Return an adjustment for JSON."""
+        import msgspec
+
+        from tallymark_documents.plan_lines import plan_line
+        from tallymark_node import output
+        from tallymark_protocol.periods.instants import to_ns
+
+        return {
+            "id": one.id,
+            **self._change_json(one.change),
+            "correction": one.correction,
+            "is_revert": one.is_revert,
+            "created_at": output.iso(to_ns(one.created_at)),
+            "settled_by": one.settled_by,
+            "reference": one.reference or None,
+            **({"plans": msgspec.to_builtins([*map(plan_line, one.plans)])} if one.plans else {}),
+        }
+
+    def _change_json(self, change: TotalChange) -> dict[str, Any]:
+        from tallymark_node import output
+
+        totals = {"before": change.before, "after": change.after, "difference": change.difference}
+        decimals = self.totals.get(change.metric_code, 0)
+        return {
+            "account": change.account,
+            **output.exact(account_id=change.account_id),
+            "metric": change.metric_code,
+            "period": output.period_json(change.period.start_ns, change.period.end_ns),
+            **{
+                name: None if total is None else output.decimal(total, decimals)
+                for name, total in totals.items()
+            },
+            "events": change.events,
+            "is_sealed": change.is_sealed,
+        }

@@ -1,0 +1,1 @@
+"""The commands about accounts: their subscriptions, grants, caps, entitlements, joins and erasures."""

@@ -1,0 +1,213 @@
+"""`tallymark entitlement`: shows how much of a feature, or of every feature, an account has left."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+from tallymark_node.cli.correcting.effects import many
+from tallymark_node.cli.customers.caps import caps_json, known_caps, show_caps
+from tallymark_node.cli.customers.subscriptions import show_subscriptions, subscriptions_json
+from tallymark_node.cli.text.allowances import feature_measures
+from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
+from tallymark_node.cli.text.feature_usage import known_refusals, refusals_json, show_months, show_refusals
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, Entitlement, Estimate
+    from tallymark_protocol.periods.zones import ZoneTable
+
+_HAS_RUN_OUT: Final = "has run out"
+_ROUNDED_FROM: Final = 10  # a lower pace of whole units has two significant digits
+
+
+@click.command()
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature", required=False)
+@click.option(
+    "--period",
+    metavar="[current|last|2026-11]",
+    help="Show the used, included and overage amounts for this billing month instead.",
+)
+@client_command
+async def entitlement(options: Options, account: int | str, feature: str | None, period: str | None) -> int:
+    """Show what an account has left of its features.
+
+    Without FEATURE, shows all features, the caps and the subscriptions of ACCOUNT. With FEATURE, also lists
+    its grants and the latest refusals. "Used" is the included usage plus the overage. Estimates assume the
+    recent pace.
+
+    Exit status: 1 if the account may not use FEATURE.
+    """
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    if feature is None:
+        if period is not None:
+            raise click.UsageError("--period requires FEATURE; for all features, run `tallymark bills show`")
+        await _show_all(options, account)
+        return 0
+    async with connected(options) as client:
+        measures = await feature_measures(client)
+        measure = measures.get(feature)
+        if period is not None:
+            months = await client.feature_usage(account, feature, period)
+            show_months(months, measure, await _zone(client, account, feature), as_json=options.as_json)
+            return 0
+        found = await client.entitlement(account, feature)
+        grants = await client.grants(account, feature)
+        refusals = await known_refusals(client, account, feature)
+        caps = await known_caps(client, account, feature)
+        zone = None if found.estimate is None else await _zone(client, account, feature)
+    resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
+    if options.as_json:
+        of_caps = {"caps": caps_json(caps, measures)} if caps else {}
+        output.document({**_json(found), **of_caps, **refusals_json(refusals)})
+        return 0 if found.allowed else 1
+
+    def shown(amount: int | None) -> str:
+        return amount_text(amount, measure)
+
+    output.facts(
+        [
+            ("left", shown(found.left)),
+            ("used", shown(found.total_used)),
+            *(
+                [("  included", shown(found.used)), ("  overage", shown(found.overage))]
+                if found.overage
+                else []
+            ),
+            *([("rolled over", shown(found.rolled_over))] if found.rolled_over else []),
+            *([("reserved", shown(found.held))] if found.held else []),
+            *([("maximum overage", shown(found.max_overage))] if found.limit == "soft" else []),
+            ("resets", "not scheduled" if resets_ns is None else output.moment(resets_ns)),
+            *([] if found.estimate is None else _estimate_facts(found.estimate, measure, zone)),
+        ]
+    )
+    if grants:
+        rows = [
+            (
+                str(one.id),
+                shown(one.amount) + (f" per {one.every}" if one.every else ""),
+                shown(one.left),
+                output.moment(to_ns(one.starts_at)),
+                "" if one.expires_at is None else output.moment(to_ns(one.expires_at)),
+            )
+            for one in grants
+        ]
+        if found.left:
+            rest = found.left + found.held - sum(one.left or 0 for one in grants)
+            rows += [("plans or the default allowance", "", shown(rest), "", "")] if rest > 0 else []
+        output.table(("grant", "amount", "left", "since", "until"), rows)
+    show_caps(caps, measures)
+    show_refusals(refusals, measure)
+    return 0 if found.allowed else 1
+
+
+async def _zone(client: AsyncClient, account: int | str, feature: str) -> ZoneTable:
+    """Return the time zone of an account's billing months."""
+    from tallymark_protocol.periods.zones import transitions
+
+    return transitions(
+        (await client.accounts.billing(account) or await client.features.get(feature)).time_zone
+    )
+
+
+def _estimate_facts(estimate: Estimate, measure: Measure, zone: ZoneTable | None) -> list[tuple[str, str]]:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    per_day = amount_text(round(estimate.per_day), measure)
+    if estimate.per_day < _ROUNDED_FROM and not decimals_of(measure):
+        per_day = f"{estimate.per_day:.2g}"
+    month_end = output.span_ends(0, to_ns(estimate.month_ends_at), zone)[1]
+    facts = [("pace", f"{per_day} a day in the last {many(estimate.days, 'day')}")]
+    if estimate.has_run_out:
+        facts.append(("runs out", _HAS_RUN_OUT))
+    if estimate.runs_out_at is not None:
+        facts.append(("runs out", f"about {output.day(to_ns(estimate.runs_out_at), zone)} (estimate)"))
+    return [
+        *facts,
+        (f"used by {month_end}", f"about {amount_text(estimate.month_total, measure)} (estimate)"),
+    ]
+
+
+def _estimate_json(estimate: Estimate) -> dict[str, Any]:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    return {
+        "per_day": estimate.per_day,
+        "runs_out_at": None if estimate.runs_out_at is None else output.iso(to_ns(estimate.runs_out_at)),
+        "has_run_out": estimate.has_run_out,
+        **output.exact(month_total=estimate.month_total),
+        "month_ends_at": output.iso(to_ns(estimate.month_ends_at)),
+        "days": estimate.days,
+    }
+
+
+def _json(found: Entitlement) -> dict[str, Any]:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    return {
+        "allowed": found.allowed,
+        **output.exact(left=found.left, used=found.used, held=found.held, overage=found.overage),
+        **output.exact(total_used=found.total_used, amount=found.amount),
+        "resets_at": None if found.resets_at is None else output.iso(to_ns(found.resets_at)),
+        **({"limit": "soft", **output.exact(max_overage=found.max_overage)} if found.limit == "soft" else {}),
+        **(output.exact(rolled_over=found.rolled_over) if found.rolled_over else {}),
+        **({"name": found.name} if found.name else {}),
+        **({} if found.estimate is None else {"estimate": _estimate_json(found.estimate)}),
+    }
+
+
+async def _show_all(options: Options, account: int | str) -> None:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    async with connected(options) as client:
+        measures = await feature_measures(client)
+        found, subscriptions = await client.entitlements(account), await client.subscriptions(account)
+        caps = await known_caps(client, account, None)
+        runs_out = {
+            code: f"about {output.day(to_ns(one.estimate.runs_out_at), await _zone(client, account, code))}"
+            for code, one in found.items()
+            if one.estimate is not None and one.estimate.runs_out_at is not None
+        }
+        runs_out |= {
+            code: _HAS_RUN_OUT for code, one in found.items() if one.estimate and one.estimate.has_run_out
+        }
+    if options.as_json:
+        output.document(
+            {
+                "entitlements": {code: _json(one) for code, one in found.items()},
+                "subscriptions": subscriptions_json(subscriptions, measures),
+                **({"caps": caps_json(caps, measures)} if caps else {}),
+            }
+        )
+        return
+    if subscriptions:
+        show_subscriptions(subscriptions, measures)
+        output.line()
+    if not found:
+        output.line("there are no features yet; create one with `tallymark features create CODE`")
+        return
+    rows = [
+        (
+            code,
+            "yes" if one.allowed else "no",
+            *(
+                amount_text(amount, measures.get(code))
+                for amount in (one.left, one.total_used, one.used, one.overage)
+            ),
+            one.limit,
+            "not scheduled" if one.resets_at is None else output.moment(to_ns(one.resets_at)),
+            runs_out.get(code, ""),
+        )
+        for code, one in sorted(found.items())
+    ]
+    columns = ("feature", "allowed", "left", "used", "included", "overage", "limit", "resets")
+    output.table((*columns, "runs out (estimate)"), rows, numbers={2, 3, 4, 5}, optional={8})
+    show_caps(caps, measures)

@@ -1,0 +1,208 @@
+"""`tallymark grants`: create, list, change and end an account's grants."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, GrantState
+    from tallymark_protocol.model import EventId
+from tallymark_node.cli.text.allowances import EVERY, feature_measures, limit_terms
+from tallymark_node.cli.text.amounts import UNLIMITED, InUnit, Measure, amount_text, decimals_of, parse_amount
+
+
+@click.command(short_help="Grant an account an amount of a feature.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature")
+@click.argument("amount")
+@click.option(
+    "--id",
+    "grant_id",
+    metavar="ID",
+    help="Idempotency key: retries with the same ID create the grant only once.",
+)
+@click.option(
+    "--every",
+    type=click.Choice(EVERY),
+    help="Make the grant recurring: it resets every day, month or year. [default: one-time]",
+)
+@click.option("--starts", type=INSTANT, metavar="WHEN", help="When the grant starts. [default: now]")
+@click.option("--expires", type=INSTANT, metavar="WHEN", help="When the grant expires. [default: never]")
+@click.option(
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
+)
+@client_command
+async def grant(
+    options: Options,
+    account: int | str,
+    feature: str,
+    amount: str,
+    grant_id: str | None,
+    every: Any,
+    starts: int | None,
+    expires: int | None,
+    overage: str | None,
+) -> None:
+    """Grant ACCOUNT an AMOUNT of FEATURE.
+
+    AMOUNT is a number, such as 1000 or '$5' in quotes, or `unlimited`.
+    """
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        measure = (await feature_measures(client)).get(feature)
+        stored = parse_amount(amount, measure)
+        made = await client.grant(
+            account,
+            feature,
+            stored,
+            id=grant_id,
+            every=every,
+            starts_at=starts,
+            expires_at=expires,
+            **limit_terms(overage, measure),
+        )
+    if options.as_json:
+        output.document({"granted": made})
+    else:
+        shown = amount_text(stored, measure) if isinstance(measure, InUnit) else amount
+        output.line(f"granted {shown} of {feature}" if made else "the account already has this grant")
+
+
+@click.command("list", short_help="List an account's grants.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature", required=False)
+@client_command
+async def list_grants(options: Options, account: int | str, feature: str | None) -> None:
+    """List the grants of ACCOUNT with their remaining amounts, for FEATURE or for all features."""
+    from tallymark_documents.grants import grant_document
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        measures = await feature_measures(client)
+        found = [
+            (code, one, grant_document(one, decimals_of(measures.get(code))))
+            for code in ([feature] if feature else measures)
+            for one in await client.grants(account, code)
+        ]
+    if options.as_json:
+        import msgspec
+
+        output.document([{"feature": code, **msgspec.to_builtins(one)} for code, _, one in found])
+    elif not found:
+        output.line("the account has no grants; create one with `tallymark grants create`")
+    else:
+        output.table(
+            ("feature", "grant", "amount", "every", "limit", "left", "starts", "expires"),
+            [
+                (
+                    code,
+                    str(one.id),
+                    _cell(state.amount, one.amount, measures.get(code)),
+                    one.every or "once",
+                    one.limit,
+                    _cell(state.left, one.left, measures.get(code)),
+                    (one.starts_at or "")[:19],
+                    (one.expires_at or "never")[:19],
+                )
+                for code, state, one in found
+            ],
+        )
+
+
+def _cell(amount: int | None, in_document: str | None, measure: Measure) -> str:
+    """Return an amount in its unit; without a unit, as the JSON document has it."""
+    return amount_text(amount, measure) if isinstance(measure, InUnit) else in_document or UNLIMITED
+
+
+@click.command(short_help="Change a grant's amount, overage or expiry.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature")
+@click.argument("grant_id", metavar="ID")
+@click.option("--amount", metavar="AMOUNT", help="New amount, or `unlimited`.")
+@click.option(
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
+)
+@click.option("--hard", is_flag=True, help="Make the limit hard, which allows no overage.")
+@click.option("--expires", type=INSTANT, metavar="WHEN", help="New expiry time.")
+@click.option("--never-expires", is_flag=True, help="Remove the expiry time.")
+@client_command
+async def change(
+    options: Options,
+    account: int | str,
+    feature: str,
+    grant_id: str,
+    amount: str | None,
+    overage: str | None,
+    hard: bool,
+    expires: int | None,
+    never_expires: bool,
+) -> None:
+    """Change the grant ID, effective immediately.
+
+    Terms that you don't specify, and the usage so far, stay unchanged.
+    """
+    if (hard and overage is not None) or (never_expires and expires is not None):
+        raise click.UsageError("--hard excludes --overage, and --never-expires excludes --expires")
+    async with connected(options) as client:
+        measure = (await feature_measures(client)).get(feature)
+        terms: dict[str, Any] = {"limit": "hard"} if hard else limit_terms(overage, measure)
+        if amount is not None:
+            terms["amount"] = parse_amount(amount, measure)
+        if never_expires or expires is not None:
+            terms["expires_at"] = expires
+        if not terms:
+            raise click.UsageError(
+                "nothing to change: give --amount, --overage, --hard, --expires or --never-expires"
+            )
+        found_id, _ = await _find(client, account, feature, grant_id)
+        await client.change_grant(account, feature, found_id, **terms)
+    _report(options, "changed", grant_id)
+
+
+@click.command(short_help="End a grant immediately.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature")
+@click.argument("grant_id", metavar="ID")
+@client_command
+async def end(options: Options, account: int | str, feature: str, grant_id: str) -> None:
+    """End the grant ID immediately.
+
+    Its remaining amount is forfeited, and the usage that it covered stays covered.
+    """
+    from tallymark_protocol.periods.instants import to_ns
+
+    async with connected(options) as client:
+        found_id, found = await _find(client, account, feature, grant_id)
+        now_ns = client._gateways.now_ns()
+        if found.expires_at is None or to_ns(found.expires_at) > now_ns:
+            await client.change_grant(account, feature, found_id, expires_at=now_ns)
+    _report(options, "ended", grant_id)
+
+
+async def _find(
+    client: AsyncClient, account: int | str, feature: str, shown_id: str
+) -> tuple[EventId, GrantState]:
+    """Return the grant that `grants list` shows under an id, with the id itself: that may be a number, a UUID or bytes."""
+    from tallymark import NotFoundError
+
+    grants = await client.grants(account, feature)
+    found = [(one.id, one) for one in grants if one.id is not None and str(one.id) == shown_id]
+    if not found:
+        raise NotFoundError(
+            f"the account has no grant {shown_id!r:.80} of {feature}; see `tallymark grants list`"
+        )
+    return next((pair for pair in found if pair[0] == shown_id), found[0])
+
+
+def _report(options: Options, what: str, grant_id: str) -> None:
+    from tallymark_node import output
+
+    if options.as_json:
+        output.document({what: grant_id})
+    else:
+        output.line(f"{what} the grant {output.printable(grant_id)}")

@@ -1,0 +1,1 @@
+"""The commands for operators: status, replicas, backups, moves, keys, certificates and webhooks."""

@@ -1,0 +1,167 @@
+"""`tallymark status`: shows the server's health and anything that needs attention."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple
+
+import click
+
+from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
+from tallymark_node.cli.operating.cluster import open_gateway
+from tallymark_node.cli.operating.cluster_status import capacity_json, named_partitions, store_state
+from tallymark_node.cli.operating.retention_status import retention_status
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from tallymark import AsyncClient
+    from tallymark_protocol.messages import Capacity, ResourceUse
+
+
+class _Summary(NamedTuple):
+    """One line of the status."""
+
+    text: str
+    problems: list[str]
+    capacities: Mapping[str, Capacity] = {}  # by store
+
+
+async def _cluster(options: Options, _: AsyncClient) -> _Summary:
+    async with open_gateway(options) as gateway:
+        info = await gateway.status()
+    unwell = [store for store in info.stores if not store.is_up or store.error or store.is_full]
+    problems = [f"the store {store.node_id} is {store_state(store)}" for store in unwell]
+    leaderless = [one for one in info.partitions if not one.leader]
+    if leaderless:
+        problems.append(f"no leader for {named_partitions(leaderless)}; see `tallymark cluster status`")
+    served = len(info.partitions) - len(leaderless)
+    healthy = len(info.stores) - len(unwell)
+    text = f"{healthy} of {len(info.stores)} stores healthy, {served} of {len(info.partitions)} partitions served"
+    capacities = {store.node_id: store.capacity for store in info.stores if store.capacity is not None}
+    for name, capacity in capacities.items():
+        problems += [f"the store {name}: {warning}" for warning in capacity.warnings.values()]
+    return _Summary(text, problems, capacities)
+
+
+def _fullest(uses: Mapping[str, ResourceUse], of_what: str) -> str:
+    """Describe the memory or disk of the store where it runs out first, or else is fullest."""
+
+    def urgency(name: str) -> tuple[float, float]:
+        use = uses[name]
+        days_left = math.inf if use.days_left is None else use.days_left
+        return days_left, -use.used_bytes / (use.limit_bytes or math.inf)
+
+    use = uses[name := min(uses, key=urgency)]
+    text = f"{use.used_bytes / 1e6:,.0f} MB{of_what}"
+    if use.limit_bytes:
+        text += f", {use.used_bytes / use.limit_bytes:.0%} of {use.limit_bytes / 1e6:,.0f} MB"
+    if use.days_left == 0:
+        text += "; full"
+    elif use.days_left is not None:
+        text += f"; full in {use.days_left:,} {'day' if use.days_left == 1 else 'days'}"
+    else:
+        text += "; no forecast yet" if use.daily_growth_bytes is None else "; not growing"
+    return text if len(uses) == 1 else f"{text} (the store {name})"
+
+
+def _capacity_lines(capacities: Mapping[str, Capacity]) -> dict[str, str]:
+    if not capacities:
+        return {}
+    return {
+        "memory": _fullest({name: one.memory for name, one in capacities.items()}, " that can't spill"),
+        "disk": _fullest({name: one.disk for name, one in capacities.items()}, ""),
+    }
+
+
+async def _metrics(_: Options, client: AsyncClient) -> _Summary:
+    return _Summary(str(sum(not schema.is_internal for schema in await client.metrics.list())), [])
+
+
+async def _features(_: Options, client: AsyncClient) -> _Summary:
+    return _Summary(str(len(await client.features.list())), [])
+
+
+async def _operations(_: Options, client: AsyncClient) -> _Summary:
+    running = [one async for one in client.operations.list(running=True)]
+    problems = [f"the operation {one.name} is waiting: {one.waits_for}" for one in running if one.waits_for]
+    return _Summary(f"{len(running)} running", problems)
+
+
+async def _senders(_: Options, client: AsyncClient) -> _Summary:
+    found = await client.senders.list()
+    problems = [f"the sender {one.id} is paused: {one.paused}" for one in found if one.paused]
+    problems += [
+        f"the sender {one.id} has usage that it can't report; see `tallymark senders show {one.id}`"
+        for one in found
+        if one.unclear_count or one.unknown.accounts or one.refused.accounts or one.expired.accounts
+    ]
+    return _Summary(str(len(found)), problems)
+
+
+async def _webhooks(_: Options, client: AsyncClient) -> _Summary:
+    found = await client.webhooks.list()
+    problems = [f"the webhook {one.id} is paused: {one.paused}" for one in found if one.paused]
+    problems += [f"the webhook {one.id} has {one.dead} undelivered alerts" for one in found if one.dead]
+    return _Summary(str(len(found)), problems)
+
+
+async def _retention(_: Options, client: AsyncClient) -> _Summary:
+    return _Summary(*await retention_status(client))
+
+
+_LINES = {
+    "cluster": _cluster,
+    "metrics": _metrics,
+    "features": _features,
+    "operations": _operations,
+    "senders": _senders,
+    "webhooks": _webhooks,
+    "retention": _retention,
+}
+_LINE_SECONDS = 5.0
+
+
+@click.command(short_help="Show the server's health and what needs attention.")
+@client_command
+async def status(options: Options) -> int | None:
+    """Show a summary of the server: stores, memory and disk, definitions, running operations, senders, webhooks and retention.
+
+    Lines that your key has no right to read are marked as not covered.
+
+    Exit status: 1 if something needs attention.
+    """
+    import asyncio
+
+    from tallymark import NotAllowedError, TallymarkError
+    from tallymark_node import output
+
+    async def summarise(name: str, client: AsyncClient) -> _Summary:
+        try:
+            async with asyncio.timeout(min(options.timeout, _LINE_SECONDS)):
+                return await _LINES[name](options, client)
+        except TimeoutError:
+            return _Summary("unknown", [f"{name}: the server didn't answer in time"])
+        except TallymarkError as error:
+            if isinstance(error, NotAllowedError):
+                return _Summary("not covered by your key", [])
+            return _Summary("unknown", [f"{name}: {error.message}"])
+        except click.ClickException as error:
+            if isinstance(error.__cause__, NotAllowedError):
+                return _Summary("not covered by your key", [])
+            raise
+
+    async with connected(options) as client:
+        found = await asyncio.gather(*(summarise(name, client) for name in _LINES))
+    capacities = found[0].capacities
+    lines = {"server": options.server, "cluster": found[0].text, **_capacity_lines(capacities)}
+    lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
+    problems = [problem for one in found for problem in one.problems]
+    if options.as_json:
+        documents = {name: capacity_json(one) for name, one in capacities.items()}
+        output.document({**lines, "capacity": documents, "problems": problems})
+    else:
+        output.facts(lines.items())
+        for problem in problems:
+            output.line(f"attention: {output.printable(problem)}")
+    return STATUS_REFUSED if problems else None

@@ -1,0 +1,244 @@
+"""`tallymark webhooks`: manage the URLs to which alerts are posted, and their dead letters."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, Options, Units, client_command, confirm, connected
+from tallymark_node.cli.querying.alerts import alert_json
+
+if TYPE_CHECKING:
+    from tallymark import DeadLetter, Webhook
+
+LIMIT = 100
+LIMIT_MAX = 1_000
+
+
+@click.group(short_help="Manage webhooks, which post alerts to URLs.")
+def webhooks() -> None:
+    """Manage webhooks, which post alerts to URLs, and redeliver alerts that could not be delivered."""
+
+
+@webhooks.command()
+@click.argument("url")
+@click.option(
+    "--secret",
+    envvar="TALLYMARK_WEBHOOK_SECRET",
+    metavar="WHSEC",
+    help="Signing secret with which the receiver verifies alerts: whsec_ followed by base64. [default: "
+    "generated] [env: TALLYMARK_WEBHOOK_SECRET]",
+)
+@click.option(
+    "--account", "accounts", type=ACCOUNT, multiple=True, help="Only alerts for this account; repeatable."
+)
+@click.option(
+    "--metric", "codes", multiple=True, metavar="METRIC", help="Only alerts for this metric; repeatable."
+)
+@click.option("--description", default="", help="Free-text description.")
+@click.option(
+    "--from-start", is_flag=True, help="Also deliver all earlier alerts. [default: only new alerts]"
+)
+@client_command
+async def create(
+    options: Options,
+    url: str,
+    secret: str | None,
+    accounts: tuple[int | str, ...],
+    codes: tuple[str, ...],
+    description: str,
+    from_start: bool,
+) -> int | None:
+    """Create a webhook that posts alerts to URL.
+
+    Each alert is delivered at least once. The command prints the signing secret with which the receiver
+    verifies alerts. The secret can't be shown again later.
+    """
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        made = await client.webhooks.create(
+            url,
+            secret,
+            account_ids=accounts,
+            metric_codes=codes,
+            description=description,
+            from_start=from_start,
+        )
+    if options.as_json:
+        output.document({**webhook_json(made), "secret": made.secret})
+        return None
+    output.line(f"created webhook {made.id}")
+    output.facts([("url", made.url), ("secret", made.secret)])
+    return None
+
+
+@webhooks.command(name="list")
+@client_command
+async def list_webhooks(options: Options) -> int | None:
+    """List all webhooks, oldest first."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        found = await client.webhooks.list()
+    if options.as_json:
+        output.document([webhook_json(webhook) for webhook in found])
+        return None
+    if not found:
+        output.line("there are no webhooks yet; create one with `tallymark webhooks create URL`")
+        return None
+    output.table(
+        ("webhook", "url", "accounts", "metrics", "pending", "dead", "state"),
+        [
+            (
+                webhook.id,
+                webhook.url,
+                _some(webhook.accounts),
+                _some(webhook.metric_codes),
+                f"{webhook.pending:,}",
+                f"{webhook.dead:,}",
+                _state(webhook),
+            )
+            for webhook in found
+        ],
+        numbers={4, 5},
+    )
+    return None
+
+
+@webhooks.command(short_help="Delete a webhook and its undelivered alerts.")
+@click.argument("webhook_id", metavar="WEBHOOK")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@client_command
+async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
+    """Delete WEBHOOK, its pending alerts and its dead letters."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        webhook = await client.webhooks.get(webhook_id)
+        if not yes:
+            waiting = webhook.pending + webhook.dead
+            more = f", and {waiting:,} undelivered alerts" if waiting else ""
+            confirm(f"Delete the webhook to {webhook.url}{more}?")
+        await client.webhooks.delete(webhook_id)
+    if options.as_json:
+        output.document({"deleted": webhook_id})
+    else:
+        output.line(f"deleted webhook {webhook_id}")
+    return None
+
+
+@webhooks.command(name="dead-letters", short_help="List the alerts that could not be delivered.")
+@click.argument("webhook_id", metavar="WEBHOOK")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, LIMIT_MAX),
+    help=f"Maximum number of dead letters. [default: {LIMIT}; {LIMIT_MAX:,} with --json]",
+)
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
+@client_command
+async def dead_letters(options: Options, webhook_id: str, limit: int | None, scaled: bool) -> int | None:
+    """List the dead letters of WEBHOOK, oldest first.
+
+    A dead letter is an alert that could not be delivered.
+    """
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        limit = limit or (LIMIT_MAX if options.as_json else LIMIT)
+        letters = await client.webhooks.dead_letters(webhook_id, limit=limit)
+        units = Units(await client.metrics.list(), scaled=scaled)
+    if options.as_json:
+        output.document([_letter_json(letter, units) for letter in letters])
+    elif not letters:
+        output.line("there are no dead letters")
+    else:
+        _letter_table(letters)
+    if letters.total > len(letters):
+        output.say_more(f"there are {letters.total:,} dead letters: see --limit", as_json=options.as_json)
+    return None
+
+
+def _letter_table(letters: list[DeadLetter]) -> None:
+    from tallymark_node import output
+
+    output.table(
+        ("alert", "account", "metric", "threshold", "attempts", "first (UTC)", "last (UTC)", "error"),
+        [
+            (
+                letter.alert.id,
+                letter.alert.account,
+                letter.alert.metric_code,
+                letter.alert.threshold_code,
+                f"{letter.attempts:,}",
+                f"{letter.first_at:%Y-%m-%d %H:%M:%S}",
+                f"{letter.last_at:%Y-%m-%d %H:%M:%S}",
+                letter.error,
+            )
+            for letter in letters
+        ],
+        numbers={1, 4},
+    )
+
+
+@webhooks.command(short_help="Retry the delivery of a webhook's dead letters.")
+@click.argument("webhook_id", metavar="WEBHOOK")
+@click.argument("alert_ids", metavar="[ALERT]...", nargs=-1)
+@client_command
+async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...]) -> int | None:
+    """Retry the delivery of WEBHOOK's dead letters: the given ALERT ids, or all of them."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        webhook = await client.webhooks.redeliver(webhook_id, list(alert_ids) or None)
+    if options.as_json:
+        output.document(webhook_json(webhook))
+    else:
+        output.line(
+            f"webhook {webhook.id}: {_state(webhook)}, {webhook.pending:,} pending, {webhook.dead:,} dead"
+        )
+    return None
+
+
+def webhook_json(webhook: Webhook) -> dict[str, Any]:
+    """Return a webhook for JSON, without its secret."""
+    return {
+        "id": webhook.id,
+        "url": webhook.url,
+        "accounts": webhook.accounts,
+        "account_ids": webhook.account_ids,
+        "account_ids_text": [str(account) for account in webhook.account_ids],
+        "metric_codes": webhook.metric_codes,
+        "description": webhook.description,
+        "created_at": webhook.created_at.isoformat().replace("+00:00", "Z"),
+        "pending": webhook.pending,
+        "dead": webhook.dead,
+        "paused": webhook.paused or None,
+        "last_error": webhook.last_error or None,
+        "owner": webhook.owner or None,
+    }
+
+
+def _letter_json(letter: DeadLetter, units: Units) -> dict[str, Any]:
+    return {
+        "alert": alert_json(letter.alert, units),
+        "attempts": letter.attempts,
+        "first_at": letter.first_at.isoformat().replace("+00:00", "Z"),
+        "last_at": letter.last_at.isoformat().replace("+00:00", "Z"),
+        "error": letter.error,
+    }
+
+
+def _state(webhook: Webhook) -> str:
+    if webhook.paused:
+        return f"paused: {webhook.paused}"
+    return f"failing: {webhook.last_error}" if webhook.last_error else "healthy"
+
+
+def _some(items: list[str]) -> str:
+    if not items:
+        return "all"
+    return ", ".join(items[:5]) + (f", … ({len(items)})" if len(items) > 5 else "")

@@ -1,0 +1,1 @@
+"""The commands that read usage: totals, events and alerts."""

@@ -1,0 +1,1 @@
+"""The commands that record usage: single events with `send`, and files with `ingest`."""

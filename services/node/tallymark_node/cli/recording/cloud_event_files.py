@@ -1,0 +1,241 @@
+"""Loads files of CloudEvents for `tallymark ingest`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from tallymark_node.cli.common import STATUS_REFUSED, Options, ignore_unread, tell
+from tallymark_node.cli.recording.ingest_outcome import differing_note, warn
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, MetricSchema
+    from tallymark_files.formats.detection import Form
+    from tallymark_files.formats.tables import BadRow
+    from tallymark_files.ingestion.cloud_events import CloudPreview, CloudTable, CountedLines, Counting
+    from tallymark_files.streams.compression import SourceFile
+
+_TYPES_SHOWN: Final = 20
+
+
+class Choices(NamedTuple):
+    """What the command line says about a load."""
+
+    is_look: bool  # store nothing
+    confirm: Callable[[int], None]  # asks whether to load so many events, and raises if not
+    rejects_path: str | None
+    default_rejects: str
+    saved_options: str  # for loading the rejected lines later
+    where: tuple[str, ...]  # the conditions that an event must meet
+    in_flight: int
+    load_name: str | None
+    load_mark: str  # of the load's version; "": any
+    replaces: bool
+    applies: bool
+    has_rest: bool  # whether the file has the corrected lines of an earlier load
+
+
+class Done(NamedTuple):
+    """A load that has ended."""
+
+    status: int | None
+
+
+async def load_cloud_events(
+    options: Options,
+    client: AsyncClient,
+    source: SourceFile,
+    form: Form,
+    choices: Choices,
+    existing: dict[str, MetricSchema],
+) -> Done | None:
+    """Load a file of CloudEvents for which there are metrics; return None for any other file."""
+    table = None if source.is_live else await asyncio.to_thread(_table_of, source, form, choices.where)
+    if table is None:
+        return None
+    from tallymark_files.ingestion.cloud_events import check_loads, counting_of, preview_types
+    from tallymark_protocol.messages import MetricList, MetricsResult
+
+    counting = counting_of(existing.values())
+    look = await asyncio.to_thread(preview_types, table, counting)
+    if not look.counted:
+        return None
+    # The server refuses types that would count in part, because the key doesn't cover all metrics that count
+    # them.
+    await client._call(
+        MetricList(types=[kind for kind in look.types if kind in counting]), MetricsResult, None
+    )
+    if choices.load_name is not None:
+        check_loads(existing[code] for code in look.counted)
+    if not options.as_json:
+        _show(source.name, look, counting, table.filtered)
+    if choices.is_look:
+        warn((), table.warnings)
+        if options.as_json:
+            _document(
+                types=dict(look.types),
+                counts_for=dict(look.counted),
+                rows=look.lines + table.filtered,
+                filtered=table.filtered,
+            )
+        return Done(None)
+    choices.confirm(look.counted.total())
+    return Done(await _Load(options, client, table, counting, choices, list(look.counted)).run())
+
+
+def _table_of(source: SourceFile, form: Form, where: tuple[str, ...]) -> CloudTable | None:
+    """Return the file's table if it has CloudEvents."""
+    from tallymark_files.cells.columns import UnclearError
+    from tallymark_files.formats.detection import open_table
+    from tallymark_files.ingestion.cloud_events import cloud_table
+    from tallymark_protocol.errors import InvalidRequestError
+
+    try:
+        table = open_table(source, form)
+    except (InvalidRequestError, UnclearError):
+        return None  # the other way to load it says what is wrong
+    return cloud_table(table, where)
+
+
+def _show(name: str, look: CloudPreview, counting: Counting, filtered: int) -> None:
+    from tallymark_node import output
+
+    output.line(f"{output.printable(name)}: {look.lines:,} CloudEvents, by type")
+    rows = [
+        (
+            kind or "(not a CloudEvent)",
+            f"{count:,}",
+            ", ".join(schema.code for schema in counting.get(kind, ())) or "no metric: left out",
+        )
+        for kind, count in look.types.most_common(_TYPES_SHOWN)
+    ]
+    output.table(("type", "events", "metrics"), rows, numbers={1})
+    if filtered:
+        output.line(f"filtered: {filtered:,} more, which --where excludes")
+
+
+class _Load:
+    """Sends a file's events, several requests at a time."""
+
+    def __init__(
+        self,
+        options: Options,
+        client: AsyncClient,
+        table: CloudTable,
+        counting: Counting,
+        choices: Choices,
+        metrics: list[str],
+    ) -> None:
+        from tallymark_files.ingestion.rejects import Rejects
+        from tallymark_node.cli.recording.staged_loads import StagedLoads
+
+        self._options = options
+        self._client = client
+        self._table = table
+        self._counting = counting
+        self._choices = choices
+        self._metrics = metrics
+        path = choices.rejects_path
+        self._rejects = Rejects(
+            path or choices.default_rejects,
+            table.header,
+            options=choices.saved_options,
+            replaces=path is not None,
+        )
+        self._staged = None
+        if choices.load_name is not None:
+            self._staged = StagedLoads(
+                client,
+                choices.load_name,
+                replaces=choices.replaces,
+                adds=choices.has_rest,
+                mark=choices.load_mark,
+            )
+        self.rows = self.stored = self.duplicates = self.differing = self.left_out = 0
+        self._accounts: set[int | str] = set()  # at most about `ACCOUNTS_MAX`
+
+    async def run(self) -> int | None:
+        """Load the file; return the exit status."""
+        from tallymark_files.ingestion.cloud_events import counted_lines
+
+        pending: list[asyncio.Task[list[BadRow]]] = []
+        parts = counted_lines(self._table, self._counting)
+        try:
+            while (usage := await asyncio.to_thread(next, parts, None)) is not None:
+                if len(pending) >= self._choices.in_flight:
+                    self._reject(await pending.pop(0))
+                pending.append(asyncio.create_task(self._send(usage)))
+            while pending:
+                self._reject(await pending.pop(0))
+        finally:
+            for task in pending:
+                task.cancel()
+            self._rejects.close()
+        if not self._rejects.count:
+            self._rejects.remove_stale()
+        warn(self._accounts, self._table.warnings)
+        with ignore_unread():
+            self._report()
+        if self._staged is not None:
+            await self._staged.finish(
+                applies=self._choices.applies,
+                rejected=self._rejects.count,
+                as_json=self._options.as_json,
+                metrics=self._metrics,
+            )
+        return STATUS_REFUSED if self._rejects.count else None
+
+    def _reject(self, rows: list[BadRow]) -> None:
+        for row in rows:
+            self._rejects.add(row)
+
+    async def _send(self, usage: CountedLines) -> list[BadRow]:
+        """Store events, and return the refused lines."""
+        from tallymark_files.ingestion.cloud_events import store_lines
+        from tallymark_files.ingestion.preview import ACCOUNTS_MAX
+
+        if len(self._accounts) < ACCOUNTS_MAX:
+            self._accounts.update(event.account_id for event in usage.events)
+        done = await store_lines(self._client, usage, self._staged)
+        self.stored += done.stored
+        self.duplicates += done.duplicates
+        self.differing += done.differing
+        self.rows += usage.lines
+        self.left_out += usage.left_out
+        return done.refused
+
+    def _report(self) -> None:
+        from tallymark_node import output
+
+        rejects, filtered = self._rejects, self._table.filtered
+        if self._options.as_json:
+            _document(
+                rows=self.rows + filtered,
+                stored=self.stored,
+                duplicates=self.duplicates,
+                differing=self.differing,
+                rejected=rejects.count,
+                left_out=self.left_out + filtered,
+                filtered=filtered,
+                rejects_file=rejects.path if rejects.count else None,
+            )
+            return
+        facts = [
+            ("events in the file", f"{self.rows + filtered:,}"),
+            ("stored", f"{self.stored:,}, counting each event once per matching metric"),
+            ("stored before", f"{self.duplicates:,}{differing_note(self.differing)}"),
+            ("rejected", f"{rejects.count:,}" + (f", see {rejects.path}" if rejects.count else "")),
+            ("left out", f"{self.left_out:,}, because no metric counts their types"),
+        ]
+        if filtered:
+            facts.append(("filtered", f"{filtered:,}, which --where excludes"))
+        output.facts(facts)
+        for line, reason in rejects.first:
+            tell(f"  line {line}: {output.printable(reason)}")
+
+
+def _document(**values: Any) -> None:
+    from tallymark_node import output
+
+    output.document(values)

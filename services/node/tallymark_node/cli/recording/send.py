@@ -1,0 +1,208 @@
+"""`tallymark send`: records one event, or sets a level."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    INSTANT,
+    STATUS_REFUSED,
+    Failure,
+    Options,
+    client_command,
+    connected,
+    metric,
+)
+from tallymark_node.cli.text.allowances import feature_measures
+from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, Receipt, Taken
+
+
+@click.command(short_help="Set an account's level of a metric.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("code", metavar="METRIC")
+@click.argument("value")
+@click.option(
+    "--time", "time_ns", type=INSTANT, metavar="WHEN", help="When the level takes effect. [default: now]"
+)
+@click.option(
+    "--property",
+    "-p",
+    "pairs",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Each combination of dimension values has its own level; repeatable.",
+)
+@client_command
+async def level(
+    options: Options, account: int | str, code: str, value: str, time_ns: int | None, pairs: tuple[str, ...]
+) -> None:
+    """Set ACCOUNT's level of METRIC, a time_sum or time_average metric.
+
+    VALUE applies until the next level is set.
+    """
+    await _set_level(options, account, code, value, time_ns, _properties(pairs))
+
+
+@click.command(short_help="Record one event.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("code", metavar="METRIC")
+@click.argument("value", required=False)
+@click.option(
+    "--id",
+    "event_id",
+    metavar="ID",
+    help="Idempotency key: the event counts once, however often it is sent.",
+)
+@click.option(
+    "--time", "time_ns", type=INSTANT, metavar="WHEN", help="When the event happened. [default: now]"
+)
+@click.option(
+    "--property",
+    "-p",
+    "pairs",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Property of the event; repeatable.",
+)
+@click.option("--remove", is_flag=True, help="Remove VALUE from the set of a count_unique metric.")
+@click.option("--take", is_flag=True, help="Record the event only if the account has enough left.")
+@click.option(
+    "--level",
+    "is_level",
+    is_flag=True,
+    help="Treat VALUE as the current level of a time_sum or time_average metric, not as a change.",
+)
+@client_command
+async def send(
+    options: Options,
+    account: int | str,
+    code: str,
+    value: str | None,
+    event_id: str | None,
+    time_ns: int | None,
+    pairs: tuple[str, ...],
+    remove: bool,
+    take: bool,
+    is_level: bool,
+) -> int | None:
+    """Record one event of METRIC for ACCOUNT.
+
+    VALUE is in the metric's units; omit it for a count metric. Put -- before a negative value.
+
+    Exit status: 1 if the event was refused.
+    """
+    from tallymark import AggType, Event, OperationType
+    from tallymark_documents.values import value_of
+
+    properties = _properties(pairs)
+    if is_level:
+        if value is None or event_id is not None or remove or take:
+            raise click.UsageError("--level needs a VALUE, and takes no --id, --remove or --take")
+        await _set_level(options, account, code, value, time_ns, properties)
+        return None
+    async with connected(options) as client:
+        schema = await metric(client, code)
+        if (value is None) != (schema.agg_type is AggType.COUNT):
+            problem = "needs a VALUE" if value is None else "counts events, and takes no VALUE"
+            raise click.UsageError(f"the metric {code} {problem}")
+        if remove and schema.agg_type is not AggType.COUNT_UNIQUE:
+            raise click.UsageError(
+                "--remove is for count_unique metrics; to undo an event, use `tallymark corrections void`"
+            )
+        operation = OperationType.REMOVE if remove else OperationType.NONE
+        number = 1 if value is None else value_of(value, schema)
+        event = Event(account, code, number, time_ns, properties, operation, id=event_id)
+        if take:
+            (taken,) = await client.take_all([event])
+            return _show_taken(options, taken, await _measure_of_feature(client, code))
+        return _show_receipt(options, await client.ingest(event))
+
+
+def _show_receipt(options: Options, receipt: Receipt) -> int | None:
+    from tallymark_node import output
+
+    if receipt.rejected:
+        raise Failure(receipt.rejected[0].message, STATUS_REFUSED, as_json=options.as_json, code="rejected")
+    if receipt.conflicts:
+        text = "another event is stored under this id; use a new id, or `tallymark corrections amend`"
+        raise Failure(text, STATUS_REFUSED, as_json=options.as_json, code="conflict")
+    if options.as_json:
+        output.document({"stored": receipt.n_stored, "duplicates": receipt.n_duplicates})
+    else:
+        output.line("stored" if receipt.n_stored else "already stored: the event counts once")
+    return None
+
+
+def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
+    if options.as_json:
+        left = output.exact(left=output.plain(taken.left, decimals_of(measure) or 0))
+        refusal = {
+            "cap": taken.cap,
+            **output.exact(cap_left=output.plain(taken.cap_left, decimals_of(measure) or 0)),
+            "retry_at": output.iso(retry_ns),
+            "retry_after": taken.retry_after,
+        }
+        output.document(
+            {"allowed": taken.allowed, **left, "message": taken.message, **({} if taken else refusal)}
+        )
+    else:
+        outcome = "stored" if taken else f"refused: {taken.message}"
+        if taken.cap_left is not None:
+            outcome += f"; {amount_text(taken.cap_left, measure)} left of the cap"
+        elif taken.left is not None and taken.cap is None:
+            outcome += f"; {amount_text(taken.left, measure)} left"
+        output.line(outcome + ("" if retry_ns is None else f"; retry at {output.moment(retry_ns)} UTC"))
+    return None if taken else STATUS_REFUSED
+
+
+async def _measure_of_feature(client: AsyncClient, code: str) -> Measure:
+    """Return the measure of the feature that a metric draws on."""
+    measures = await feature_measures(client)
+    drawn = (
+        one.code for one in await client.features.list() if any(draw.metric == code for draw in one.draws)
+    )
+    return measures.get(next(drawn, ""))
+
+
+def _properties(pairs: tuple[str, ...]) -> dict[str, str]:
+    if any("=" not in pair for pair in pairs):
+        raise click.BadParameter("write KEY=VALUE", param_hint="--property")
+    properties = dict(pair.partition("=")[::2] for pair in pairs)
+    if len(properties) < len(pairs):
+        raise click.BadParameter("a key is given twice", param_hint="--property")
+    return properties
+
+
+async def _set_level(
+    options: Options,
+    account: int | str,
+    code: str,
+    value: str,
+    time_ns: int | None,
+    properties: dict[str, str],
+) -> None:
+    from tallymark_node import output
+    from tallymark_protocol.values.scale import scale
+
+    async with connected(options) as client:
+        decimals = (await metric(client, code)).places or 0
+        wanted = scale(value, decimals)
+        change = await client.set_level(account, code, wanted, timestamp=time_ns, properties=properties)
+    if options.as_json:
+        output.document(
+            {"account": str(account), "metric": code, **output.exact(change=output.plain(change, decimals))}
+        )
+    else:
+        output.line(
+            f"the level is {output.number(wanted, decimals)}: a change of {output.number(change, decimals)}"
+        )

@@ -1,0 +1,129 @@
+"""Formats an account's monthly usage of a feature, and its refusals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tallymark_node.cli.text.amounts import Measure, amount_text
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tallymark import AsyncClient, FeatureUsage, Refusals
+    from tallymark_protocol.periods.zones import ZoneTable
+
+
+def show_months(months: Sequence[FeatureUsage], measure: Measure, zone: ZoneTable, *, as_json: bool) -> None:
+    """Show what was used in some months of a zone, with the included part and the overage."""
+    from tallymark_node import output
+
+    if as_json:
+        output.document(
+            [
+                {
+                    "period": output.period_json(month.period.start_ns, month.period.end_ns),
+                    **output.exact(used=month.used, included=month.included, over=month.over),
+                }
+                for month in months
+            ]
+        )
+    elif months:
+        rows = [
+            (
+                *output.span_ends(month.period.start_ns, month.period.end_ns, zone),
+                *(amount_text(amount, measure) for amount in (month.used, month.included, month.over)),
+            )
+            for month in months
+        ]
+        output.table((f"from ({zone.name})", "to", "used", "included", "overage"), rows, numbers={2, 3, 4})
+    else:
+        output.line("no billing month of the account ends in that period")
+
+
+async def known_refusals(client: AsyncClient, account: int | str, feature: str) -> Refusals | None:
+    """Return an account's refusals; None where the server's release keeps none."""
+    from tallymark import InvalidRequestError
+    from tallymark.answers.feature_usage import is_unknown_call
+
+    try:
+        return await client.refusals(account, feature)
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return None
+        raise
+
+
+def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
+    """Return the entry of a document for some refusals; nothing where there was none."""
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    if refusals is None or not refusals.count:
+        return {}
+    last = [
+        {
+            "at": output.iso(to_ns(one.at)),
+            **output.exact(amount=one.amount, left=one.left, over=one.over),
+            "is_reservation": one.is_reservation,
+            **({"cap": one.cap, **output.exact(cap_left=one.cap_left)} if one.cap else {}),
+            **({"cap_value": one.cap_value} if one.cap_value else {}),
+        }
+        for one in refusals.last
+    ]
+    days = [
+        {
+            "first_at": output.iso(to_ns(one.first_at)),
+            "last_at": output.iso(to_ns(one.last_at)),
+            "count": one.count,
+            "cap": one.cap,
+            **({"cap_value": one.cap_value} if one.cap_value else {}),
+        }
+        for one in refusals.days
+    ]
+    return {
+        "refusals": {
+            "feature": refusals.feature,
+            "count": refusals.count,
+            "since": output.iso(to_ns(refusals.since)),
+            "last": last,
+            "days": days,
+        }
+    }
+
+
+def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
+    """Show an account's last refusals, if it has any."""
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    if refusals is None or not refusals.count:
+        return
+    output.line(
+        f"refusals of {refusals.feature} since {output.moment(to_ns(refusals.since))} UTC: {refusals.count:,}"
+    )
+    rows = [
+        (
+            output.moment(to_ns(one.at)),
+            ("reservation" if one.is_reservation else "take")
+            + (f", by the cap {one.cap}" if one.cap else "")
+            + (f" for {one.cap_value}" if one.cap_value else ""),
+            amount_text(one.amount, measure),
+            "" if one.cap_left is None else amount_text(one.cap_left, measure),
+            *(amount_text(amount, measure) for amount in (one.left, one.over)),
+        )
+        for one in refusals.last
+    ]
+    columns = ("refused at (UTC)", "call", "amount", "left of cap", "left", "overage")
+    output.table(columns, rows, numbers={2, 3, 4, 5}, optional={3})
+    if refusals.count > len(refusals.last) and refusals.days:
+        days = [
+            (
+                f"{one.first_at:%Y-%m-%d}",
+                f"{one.first_at:%H:%M} to {one.last_at:%H:%M}",
+                (f"the cap {one.cap}" if one.cap else "the allowance")
+                + (f", last for {one.cap_value}" if one.cap_value else ""),
+                f"{one.count:,}",
+            )
+            for one in refusals.days
+        ]
+        output.table(("day (UTC)", "time", "refused by", "refusals"), days, numbers={3})
