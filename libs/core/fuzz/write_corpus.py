@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_ingest.split import split
+from tallymark_ingest.ingestion.split import split
 from tallymark_protocol.chunks.events import encode_columns, encode_events
 from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
 from tallymark_protocol.definitions.metrics import make_record

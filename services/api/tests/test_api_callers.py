@@ -1,4 +1,6 @@
-"""What a server makes of health checks, proxies and strangers, and what it refuses before a body has arrived."""
+"""What a server makes of health checks, proxies and strangers, and what it refuses before a body has
+arrived.
+"""
 
 import asyncio
 import contextlib
@@ -16,8 +18,8 @@ from tallymark_api.server.executor import Executor
 from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce
-from tallymark_ingest.gateway import Gateway
-from tallymark_ingest.split import sizes_of
+from tallymark_ingest.ingestion.gateway import Gateway
+from tallymark_ingest.ingestion.split import sizes_of
 from tallymark_protocol.errors import BackpressureError, ErrorCode, WireError
 from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFetch, FrameType, Hello
 from tallymark_protocol.wire.codec import decode, encode

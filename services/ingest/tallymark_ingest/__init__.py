@@ -1,7 +1,7 @@
-"""The ingest gateway: splits chunks by partition, batches small requests, routes them to the leaders and returns receipts.
+"""The gateway: splits chunks by partition, batches them, routes them to the leaders and returns receipts.
 
-`serve` starts a gateway. `gateway` is its pure core, `split` wraps the native splitter, and `metrics_admin`
-handles the metric calls.
+`serve` starts a gateway. `ingestion.gateway` is its pure core, and `server` its I/O shell. `calls` builds the
+objects that answer all other calls, which lie in one subpackage for each subject.
 """
 
 from tallymark_ingest.config import GatewayConfig, ServerConfig

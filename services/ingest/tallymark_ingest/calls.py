@@ -16,36 +16,36 @@ import msgspec
 
 from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
-from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
-from tallymark_ingest.audit_log import AuditLog
-from tallymark_ingest.clock_advances import NO_TEST_CLOCK, ClockAdvances
-from tallymark_ingest.cluster_admin import ClusterAdmin
-from tallymark_ingest.correction_calls import pass_on
-from tallymark_ingest.customer_lists import CustomerLists
-from tallymark_ingest.display_names import answer_with_names
-from tallymark_ingest.erasure_admin import ErasureAdmin
-from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
-from tallymark_ingest.feature_usage_calls import FeatureUsageCalls
-from tallymark_ingest.file_values import check_decimals, may_change_units
-from tallymark_ingest.gateway import Gateway
-from tallymark_ingest.join_admin import JoinAdmin
-from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
-from tallymark_ingest.known_features import KnownFeatures
-from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin, LoadCall
-from tallymark_ingest.metrics_admin import MetricsAdmin
-from tallymark_ingest.moved_credits import MovedCredits
+from tallymark_ingest.accounts.erasures import ErasureAdmin
+from tallymark_ingest.accounts.joins import JoinAdmin
+from tallymark_ingest.accounts.names import ACCOUNT_CALLS, AccountNames
+from tallymark_ingest.audit.log import AuditLog
+from tallymark_ingest.audit.passed_changes import entry_for, pass_with_entry
+from tallymark_ingest.billing.customer_lists import CustomerLists
+from tallymark_ingest.billing.feature_usage import FeatureUsageCalls
+from tallymark_ingest.billing.shares import ShareCalls
+from tallymark_ingest.billing.subscriptions import SubscriptionCalls
+from tallymark_ingest.cluster.admin import ClusterAdmin
+from tallymark_ingest.cluster.clock_advances import NO_TEST_CLOCK, ClockAdvances
+from tallymark_ingest.cluster.keys import KEY_CALLS, KeyAdmin
+from tallymark_ingest.definitions.display_names import answer_with_names
+from tallymark_ingest.definitions.features import FEATURE_CALLS, FeatureAdmin
+from tallymark_ingest.definitions.file_values import check_decimals, may_change_units
+from tallymark_ingest.definitions.known_features import KnownFeatures
+from tallymark_ingest.definitions.metrics import MetricsAdmin
+from tallymark_ingest.definitions.plans import PlanAdmin
+from tallymark_ingest.history.corrections import pass_on
+from tallymark_ingest.history.loads import LOAD_CALLS, LoadAdmin, LoadCall
+from tallymark_ingest.history.refunds import refund
+from tallymark_ingest.history.retention import RetentionKeeper
+from tallymark_ingest.history.sealed_loads import SealedLoads
+from tallymark_ingest.history.single_changes import SingleChanges
+from tallymark_ingest.history.withdrawals import withdraw
+from tallymark_ingest.ingestion.gateway import Gateway
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
+from tallymark_ingest.operations.moved_credits import MovedCredits
 from tallymark_ingest.operations.runner import Runner
-from tallymark_ingest.passed_changes import entry_for, pass_with_entry
-from tallymark_ingest.plan_admin import PlanAdmin
-from tallymark_ingest.refunds import refund
-from tallymark_ingest.retention import RetentionKeeper
-from tallymark_ingest.sealed_loads import SealedLoads
-from tallymark_ingest.share_calls import ShareCalls
-from tallymark_ingest.single_changes import SingleChanges
-from tallymark_ingest.subscription_calls import SubscriptionCalls
-from tallymark_ingest.withdrawals import withdraw
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError

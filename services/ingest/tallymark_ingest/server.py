@@ -19,14 +19,14 @@ from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
 from tallymark_framing.link import Link
 from tallymark_framing.write_turns import turn_of
-from tallymark_ingest.append_sender import NEVER, Append
-from tallymark_ingest.audited_chunks import CODES_END, OWN_CODE, AuditedChunks
-from tallymark_ingest.bill_schedule import BillSchedule
+from tallymark_ingest.audit.chunks import CODES_END, OWN_CODE, AuditedChunks
+from tallymark_ingest.billing.bill_schedule import BillSchedule
 from tallymark_ingest.calls import GatewayCalls
 from tallymark_ingest.config import ServerConfig
-from tallymark_ingest.gateway import Gateway
+from tallymark_ingest.ingestion.append_sender import NEVER, Append
+from tallymark_ingest.ingestion.gateway import Gateway
+from tallymark_ingest.ingestion.own_chunks import Answer, OwnChunks
 from tallymark_ingest.operations.run import STEP_S
-from tallymark_ingest.own_chunks import Answer, OwnChunks
 from tallymark_ingest.unimeter.calls import UnimeterCalls
 from tallymark_ingest.unimeter.layout import FIRST_BYTES as UNIMETER
 from tallymark_protocol import limits

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tallymark_ingest.account_names import AccountNames
+from tallymark_ingest.accounts.names import AccountNames
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import AccountList, AccountNumbers
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 from types import SimpleNamespace
 
-from tallymark_ingest.bill_schedule import BillSchedule
+from tallymark_ingest.billing.bill_schedule import BillSchedule
 from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_runtime.coordinator.local import MemoryCoordinator
 from tallymark_runtime.system.clock import ManualClock

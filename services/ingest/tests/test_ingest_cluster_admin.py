@@ -16,8 +16,8 @@ from grpclib.exceptions import GRPCError
 from grpclib.testing import ChannelFor
 
 from tallymark_ingest import ServerConfig, serve
-from tallymark_ingest.cluster_admin import ClusterAdmin
-from tallymark_ingest.cluster_grpc import ClusterService
+from tallymark_ingest.cluster.admin import ClusterAdmin
+from tallymark_ingest.cluster.grpc_admin import ClusterService
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,

@@ -7,9 +7,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tallymark_ingest.feature_admin import FeatureAdmin
-from tallymark_ingest.key_admin import KeyAdmin
-from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.cluster.keys import KeyAdmin
+from tallymark_ingest.definitions.features import FeatureAdmin
+from tallymark_ingest.definitions.metrics import MetricsAdmin
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     FeatureCreate,

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tallymark import Event
 from tallymark.answers.receipt import ChunkPositions, ChunkState, Receipt
-from tallymark_ingest.earlier_receipts import receipt_as_before
+from tallymark_ingest.ingestion.earlier_receipts import receipt_as_before
 from tallymark_protocol import messages
 from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import ErrorCode, Reason, WireError

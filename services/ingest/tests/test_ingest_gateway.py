@@ -1,4 +1,6 @@
-"""The gateway's core: coalescing, receipts, retries, deadlines, bounds; and a seeded simulation of all of it."""
+"""The gateway's core: coalescing, receipts, retries, deadlines, bounds; and a seeded simulation of all of
+it.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ import random
 import pytest
 
 from tallymark_ingest.config import GatewayConfig
-from tallymark_ingest.gateway import Gateway
+from tallymark_ingest.ingestion.gateway import Gateway
 from tallymark_protocol.chunks.layout import FLAG_TOGETHER
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
 from tallymark_protocol.messages import Appended, ChunkOutcome, FrameType
@@ -155,7 +157,9 @@ def _lone(gateway, number):
 
 
 def test_a_small_batch_goes_out_once_it_carries_as_many_requests_as_are_under_way():
-    """Few callers don't wait for each other; with more callers the batches grow, and there are two of them."""
+    """Few callers don't wait for each other; with more callers the batches grow, and there are two of
+    them.
+    """
     gateway, leaders = _gateway(), _leaders()
     (first,) = _lone(gateway, 1)
     (second,) = _lone(gateway, 2)  # one request, as in the batch in flight
@@ -290,7 +294,9 @@ def test_a_malformed_chunk_is_refused_alone():
 
 
 def test_events_that_stand_together_are_of_one_account():
-    """Such chunks have appends of their own, and a chunk with events of several partitions is refused alone."""
+    """Such chunks have appends of their own, and a chunk with events of several partitions is refused
+    alone.
+    """
     gateway, leaders = _gateway(), _leaders()
     one, other = _account(0), _account(1)
     flags = FLAG_TOGETHER

@@ -5,8 +5,8 @@ import random
 import msgspec
 import pytest
 
-from tallymark_ingest.account_names import AccountNames
-from tallymark_ingest.join_admin import JoinAdmin
+from tallymark_ingest.accounts.joins import JoinAdmin
+from tallymark_ingest.accounts.names import AccountNames
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     AccountJoin,

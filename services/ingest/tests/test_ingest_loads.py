@@ -9,8 +9,8 @@ import random
 import msgspec
 import pytest
 
-from tallymark_ingest.load_admin import LoadAdmin
-from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.definitions.metrics import MetricsAdmin
+from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_protocol.definitions.loads import is_part, version_code
 from tallymark_protocol.errors import (
     AlreadyExistsError,

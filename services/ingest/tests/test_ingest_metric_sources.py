@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tallymark_ingest import metric_sources
-from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.definitions import metric_sources
+from tallymark_ingest.definitions.metrics import MetricsAdmin
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.limits import SOURCE_METRICS_MAX
 from tallymark_protocol.model import AggType, EventSource, MetricSchema, PeriodType, UniqueType

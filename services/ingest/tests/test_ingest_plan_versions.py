@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from tallymark_ingest.plan_admin import PlanAdmin
+from tallymark_ingest.definitions.plans import PlanAdmin
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError

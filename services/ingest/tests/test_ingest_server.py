@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from tallymark_ingest import GatewayConfig, ServerConfig, serve
-from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.definitions.metrics import MetricsAdmin
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     BackpressureError,

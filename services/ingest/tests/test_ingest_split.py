@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tallymark_ingest import split as split_module
-from tallymark_ingest.split import BATCH_BYTES_MAX, BATCH_EVENTS_MAX, Splitter, sizes_of, split
+from tallymark_ingest.ingestion import split as split_module
+from tallymark_ingest.ingestion.split import BATCH_BYTES_MAX, BATCH_EVENTS_MAX, Splitter, sizes_of, split
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks import payload
@@ -23,7 +23,9 @@ from .ingest_helpers import Ev, decode_payload, encode_chunk, property_set
 
 
 def _check(bodies, chunk_events, result, partition_count, bad=()):
-    """Check that every event of every good chunk is in exactly one payload, in the right partition and order."""
+    """Check that every event of every good chunk is in exactly one payload, in the right partition and
+    order.
+    """
     seen = {}
     for part in result.payloads:
         data = bytes(part.data)
@@ -266,7 +268,9 @@ def test_the_seed_changes_no_payload():
 
 
 def test_a_later_split_changes_no_payload():
-    """A small chunk is split in memory that the splitter keeps, and its payload may be larger than the chunk."""
+    """A small chunk is split in memory that the splitter keeps, and its payload may be larger than the
+    chunk.
+    """
     splitter, sizes = Splitter(1), set()
     for count in range(805, 825):
         chunks = [encode_chunk([Ev(account=k, id=b"\x01" + b"%027d" % k) for k in range(count)])]

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tallymark_ingest.config import GatewayConfig
-from tallymark_ingest.gateway import Gateway
+from tallymark_ingest.ingestion.gateway import Gateway
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.values.identifiers import partition_of

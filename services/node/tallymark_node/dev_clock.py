@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tallymark_alerts.service import AlertsService
 from tallymark_api.instance import ApiInstance
-from tallymark_ingest.clock_advances import WAIT_S, Stop
+from tallymark_ingest.cluster.clock_advances import WAIT_S, Stop
 from tallymark_ingest.server import GatewayServer
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import holds_store, store_folder

@@ -41,7 +41,7 @@ async def grpc_served(
 
     handlers: Sequence[Service] = ()
     if gateway is not None:
-        from tallymark_ingest.cluster_grpc import ClusterService
+        from tallymark_ingest.cluster.grpc_admin import ClusterService
 
         handlers = [ClusterService(gateway.cluster)]
     server = HealthServer(

@@ -28,7 +28,7 @@ from tallymark import (
     UniqueType,
     last_billing_period,
 )
-from tallymark_ingest.bill_schedule import BillSchedule
+from tallymark_ingest.billing.bill_schedule import BillSchedule
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.zones import TIME_END_NS

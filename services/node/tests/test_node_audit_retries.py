@@ -24,8 +24,8 @@ from tallymark import (
     last_month,
 )
 from tallymark.connections.gateways import Gateways
-from tallymark_ingest import audited_chunks
-from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.audit import chunks as audited_chunks
+from tallymark_ingest.audit.log import AuditLog
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import (
     CapSet,

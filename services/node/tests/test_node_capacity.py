@@ -24,7 +24,7 @@ from tallymark import (
     Plan,
     Reason,
 )
-from tallymark_ingest import cluster_grpc
+from tallymark_ingest.cluster import grpc_admin as cluster_grpc
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
@@ -138,7 +138,9 @@ async def test_only_new_accounts_and_values_are_refused(site):
 
 
 async def test_existing_accounts_go_on(site):
-    """They take, get grants, subscribe and are corrected, and their bills are closed, far beyond the limit."""
+    """They take, get grants, subscribe and are corrected, and their bills are closed, far beyond the
+    limit.
+    """
     client = site.client
     await site.fill(5)
     assert (await client.take("acme", "tokens", 10, properties=KNOWN)).allowed

@@ -23,8 +23,8 @@ from tallymark import (
     Plan,
 )
 from tallymark_api import limits as api_limits
-from tallymark_ingest import clock_watchers
-from tallymark_ingest.moved_credits import MovedCredits
+from tallymark_ingest.cluster import clock_watchers
+from tallymark_ingest.operations.moved_credits import MovedCredits
 from tallymark_node import dev, processes, run
 from tallymark_node.backup.keys import check_free
 from tallymark_node.config import Settings

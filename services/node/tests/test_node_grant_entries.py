@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 from tallymark import AsyncClient, DeliveryMode, Draw, Feature, MetricSchema, UnavailableError
-from tallymark_ingest import audit_log
-from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.audit import log as audit_log
+from tallymark_ingest.audit.log import AuditLog
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.definitions.features import grant_event

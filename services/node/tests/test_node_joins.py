@@ -35,7 +35,7 @@ from tallymark import (
     current_month,
     last_month,
 )
-from tallymark_ingest.join_admin import JoinAdmin
+from tallymark_ingest.accounts.joins import JoinAdmin
 from tallymark_node import dev
 from tallymark_node.cli.checking.archived_usage import differences_from_archive
 from tallymark_node.config import Settings

@@ -22,7 +22,7 @@ from tallymark import (
     PeriodType,
     Plan,
 )
-from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.audit.log import AuditLog
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.messages import AdjustmentList, AdjustmentsPage, View

@@ -24,7 +24,7 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark_api import limits
-from tallymark_ingest import audit_log
+from tallymark_ingest.audit import log as audit_log
 from tallymark_ingest.operations import calls, loads
 from tallymark_protocol import messages
 from tallymark_protocol.errors import ErrorCode, error_from_wire

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.audit.log import AuditLog
 from tallymark_ingest.operations import migration, month_close
 from tallymark_runtime.server import audited_changes
 from tallymark_store.calls.audited_changes import AuditedChanges

@@ -15,7 +15,7 @@ from typing import Any
 from unittest import mock
 
 from tallymark import AsyncClient
-from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.audit.log import AuditLog
 from tallymark_ingest.calls import GatewayCalls
 from tallymark_protocol import messages
 from tallymark_query.bills.month_close import Closing

@@ -16,7 +16,8 @@ from tallymark.events import calls
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history import explanations
 from tallymark.limits.unanswered_takes import UnansweredTakes
-from tallymark_ingest import gateway, load_versions
+from tallymark_ingest.history import load_versions
+from tallymark_ingest.ingestion import gateway
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import ledger_keeper

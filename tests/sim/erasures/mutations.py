@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tallymark_ingest.erasure_admin import ErasureAdmin
+from tallymark_ingest.accounts.erasures import ErasureAdmin
 from tallymark_store.archive.home_keeper import HomeKeeper
 from tallymark_store.archive.redaction import Blanking
 from tallymark_store.calls.erasures import ErasureCalls

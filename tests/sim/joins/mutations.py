@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from tallymark_ingest import join_admin
+from tallymark_ingest.accounts import joins as join_admin
 from tallymark_ingest.operations import join_credits
 from tallymark_protocol.rules.joins import Joins
 from tallymark_query import joined_reads

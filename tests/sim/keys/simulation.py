@@ -20,7 +20,7 @@ from unittest import mock
 import msgspec
 
 from tallymark_alerts.service import AlertsConfig, AlertsService
-from tallymark_ingest.key_admin import KeyAdmin
+from tallymark_ingest.cluster.keys import KeyAdmin
 from tallymark_protocol.errors import TallymarkError, WireError
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
@@ -63,7 +63,9 @@ _SECRET = b"signs customer tokens"
 
 
 class _Totals(AlertsService):
-    """An alerts instance that answers calls for totals, too: at once, as a query node does from its own copy."""
+    """An alerts instance that answers calls for totals, too: at once, as a query node does from its own
+    copy.
+    """
 
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
         if isinstance(call, QueryTotals):
@@ -175,7 +177,9 @@ class Served:
 
 
 class Caller:
-    """Shows a key, or a customer token that it has issued, and keeps the connection for as long as it works."""
+    """Shows a key, or a customer token that it has issued, and keeps the connection for as long as it
+    works.
+    """
 
     def __init__(self, run: Keys, name: str) -> None:
         self.name = name

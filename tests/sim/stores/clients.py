@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import google_crc32c
 
-from tallymark_ingest.split import Splitter
+from tallymark_ingest.ingestion.split import Splitter
 from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import ErrorCode, WireError, to_wire
 from tallymark_protocol.messages import Appended, AppendHeader, FrameType

@@ -6,7 +6,7 @@ import google_crc32c
 import numpy as np
 import pytest
 
-from tallymark_ingest.split import split
+from tallymark_ingest.ingestion.split import split
 from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.model import Event, MetricSchema

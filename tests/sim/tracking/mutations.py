@@ -12,7 +12,7 @@ from tallymark import Event
 from tallymark.limits.shares import Shares
 from tallymark.tracking import tracker
 from tallymark.tracking.entries import Tracked
-from tallymark_ingest import share_calls
+from tallymark_ingest.billing import shares as share_calls
 from tallymark_protocol import limits
 
 from ..mutation import Mutation, Patch

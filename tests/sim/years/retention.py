@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 
-from tallymark_ingest.retention import RetentionKeeper
+from tallymark_ingest.history.retention import RetentionKeeper
 from tallymark_protocol.messages import HorizonsGet
 from tallymark_protocol.periods.bill_periods import month_name, month_number
 from tallymark_protocol.periods.horizons import Horizons

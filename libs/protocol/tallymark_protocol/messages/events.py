@@ -25,7 +25,7 @@ class EventOutcome(Message, frozen=True):
     offset: int  # of the original event for a duplicate or a conflict, else -1
     # The partition that has given this offset, which differs after a move; -1: `partition`.
     origin: int = -1
-    # The event is no duplicate, but stored at this place: see `tallymark_ingest.earlier_receipts`.
+    # The event is no duplicate, but stored at this place: see `tallymark_ingest.ingestion.earlier_receipts`.
     is_stored: bool = False
 
     @property

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from tallymark_ingest.load_admin import LoadAdmin
-from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
+from tallymark_ingest.cluster.node_releases import ALL_ROLES, check_nodes
+from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_ingest.operations.kinds import concerned_by
 from tallymark_ingest.operations.runner import Runner, blockers
 from tallymark_protocol import limits

@@ -15,10 +15,10 @@ from typing import Final
 import msgspec
 
 from tallymark import Correction
-from tallymark_ingest.correction_calls import covered_effect
+from tallymark_ingest.history.corrections import covered_effect
+from tallymark_ingest.history.single_changes import covered_result
 from tallymark_ingest.operations import loads
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run, is_transient
-from tallymark_ingest.single_changes import covered_result
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import (
     AlreadyExistsError,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from tallymark_ingest.load_admin import LoadAdmin
+from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_protocol.definitions.loads import BACKFILL_PREFIX, MARK_DIGITS, version_code
 from tallymark_protocol.errors import UnavailableError

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from tallymark_alerts.senders.records import Sender
-from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
+from tallymark_ingest.cluster.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_node.backup import new_cluster
 from tallymark_node.backup.keys import check_free, write_keys
 from tallymark_node.backup.new_cluster import NewCluster

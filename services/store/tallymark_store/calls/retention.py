@@ -1,7 +1,7 @@
 """Handles calls about retention at the partition's leader (ADR 52).
 
-A gateway decides for the whole cluster (`tallymark_ingest.retention`). The leader reports what its partition
-still needs, and checks that again, with its own settings and clock, before it writes a record.
+A gateway decides for the whole cluster (`tallymark_ingest.history.retention`). The leader reports what its
+partition still needs, and checks that again, with its own settings and clock, before it writes a record.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from tallymark import Feature, MetricSchema, Plan
 from tallymark_alerts.webhooks.addresses import check_url
-from tallymark_ingest.metric_sources import check_counted, check_counting, check_room
+from tallymark_ingest.definitions.metric_sources import check_counted, check_counting, check_room
 from tallymark_node.cli.definitions.absent import source_of
 from tallymark_node.cli.definitions.entries import Definitions, EntryError, KeyPath, Present, SenderEntry
 from tallymark_node.cli.definitions.file import at, lookup

@@ -1,0 +1,1 @@
+"""The gateway's calls about accounts: names, joins and erasures."""

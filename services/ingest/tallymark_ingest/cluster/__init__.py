@@ -1,0 +1,1 @@
+"""The gateway's calls about the cluster itself: replicas, releases, keys and the test clock."""

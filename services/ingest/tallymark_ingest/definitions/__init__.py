@@ -1,0 +1,1 @@
+"""The gateway's calls about the definitions in the coordinator: metrics, features and plans."""

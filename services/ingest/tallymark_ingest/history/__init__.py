@@ -1,0 +1,1 @@
+"""The gateway's calls that change stored usage: loads, corrections, voids, levels and retention."""

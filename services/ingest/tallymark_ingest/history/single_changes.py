@@ -1,0 +1,150 @@
+"""Forwards a void, an amendment or a level to its account's leader, which makes the change in one step."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+
+from tallymark_ingest.accounts.names import Ask
+from tallymark_ingest.audit.log import AuditLog
+from tallymark_ingest.audit.passed_changes import entry_for
+from tallymark_ingest.cluster.node_releases import OlderReleaseError
+from tallymark_ingest.history.loads import LoadAdmin
+from tallymark_protocol.definitions.metrics import check_metric_code
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
+from tallymark_protocol.messages import (
+    EventFind,
+    EventVoid,
+    LevelResult,
+    LevelSet,
+    StoreLevel,
+    StoreVoid,
+    VoidResult,
+    VoidsOpen,
+)
+from tallymark_protocol.metric_kinds import is_internal
+from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_protocol.rules.corrections import check_reason
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.system.clock import Clock
+
+_ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
+
+
+class SingleChanges:
+    """Answers each `SingleChangeCall`.
+
+    Args:
+        clock: stamps entries of the audit log.
+        partition_count: of the cluster.
+        ask_leader: asks a partition's leader once.
+        loads: knows the second metrics, and lets a metric have voided events.
+        log: the audit log.
+        commit: waits until every partition has the metrics as of a revision.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        partition_count: int,
+        ask_leader: Ask,
+        loads: LoadAdmin,
+        log: AuditLog,
+        commit: Callable[[int], Awaitable[object]],
+    ) -> None:
+        self._clock = clock
+        self._partition_count = partition_count
+        self._ask_leader = ask_leader
+        self._loads = loads
+        self._log = log
+        self._commit = commit
+
+    async def set_level(self, call: LevelSet, metrics_revision: int) -> LevelResult:
+        """Set a level, by the metrics as of a revision."""
+        partition = partition_of(check_account_id(call.account_id), self._partition_count)
+        found: LevelResult = await self._ask(StoreLevel(partition, call, metrics_revision), LevelResult)
+        return found
+
+    async def void(self, call: EventFind | EventVoid, actor: Actor) -> VoidResult:
+        """Find, void or amend an event.
+
+        The answer names only the second metrics that the caller's key covers.
+        """
+        account, code = check_account_id(call.event.account_id), call.event.metric_code
+        check_metric_code(code)
+        asked = StoreVoid(partition_of(account, self._partition_count), call)
+        if isinstance(call, EventVoid):
+            asked = await self._prepared(asked, call, actor)
+        found = await self._carry_out(asked)
+        return found if actor.is_operation else covered_result(found, actor.grants.metrics)
+
+    async def void_unaudited(self, call: EventVoid) -> VoidResult | None:
+        """Void an event without an entry in the audit log; return None if there is no such event.
+
+        The result may name recounts.
+        """
+        account, code = call.event.account_id, call.event.metric_code
+        check_metric_code(code)
+        _check_changeable(code)
+        partition = partition_of(check_account_id(account), self._partition_count)
+        try:
+            return await self._carry_out(
+                StoreVoid(partition, call, [*await self._loads.second_metrics(code)])
+            )
+        except NotFoundError as error:
+            if error.code == ErrorCode.UNKNOWN_METRIC:
+                raise
+            return None
+
+    async def _carry_out(self, asked: StoreVoid) -> VoidResult:
+        """Ask the leader, and open the metrics that it needs."""
+        code = asked.call.event.metric_code
+        for _ in range(_ATTEMPTS_MAX):
+            found: VoidResult = await self._ask(asked, VoidResult)
+            if not found.unopened:
+                return found
+            revision = await self._log.open() if AUDIT_CODE in found.unopened else 0
+            if found.unopened != [AUDIT_CODE]:
+                await self._loads.answer(VoidsOpen(code))
+            await self._commit(max(revision, self._loads.revision))
+        raise UnavailableError("the metrics of this event keep changing: call again")
+
+    async def _prepared(self, asked: StoreVoid, call: EventVoid, actor: Actor) -> StoreVoid:
+        code = call.event.metric_code
+        check_reason(call.reason)
+        _check_changeable(code)
+        if call.amendment is not None and call.amendment.factor is not None:
+            raise InvalidRequestError("a single event is amended to a value, and not by a factor")
+        entry = entry_for(call, actor, self._clock.now_ns())
+        return StoreVoid(asked.partition, call, list(await self._loads.second_metrics(code)), entry)
+
+    async def _ask(self, question: StoreVoid | StoreLevel, kind: type[Any]) -> Any:
+        try:
+            return await self._ask_leader(question.partition, question, kind)
+        except InvalidRequestError as error:
+            if error.code != ErrorCode.MALFORMED:
+                raise
+            raise OlderReleaseError(
+                f"the leader of partition {question.partition} runs a release that can't make this change: "
+                "finish the upgrade"
+            ) from error
+
+
+def _check_changeable(code: str) -> None:
+    if is_internal(code):
+        raise InvalidRequestError(
+            f"{code!r} is an internal metric: it has no loads, and its events can't be changed"
+        )
+
+
+def covered_result(found: VoidResult, covered: frozenset[str] | None) -> VoidResult:
+    """Return a result as a caller sees it: without the terms of recounts, and without the metrics that its key doesn't cover."""
+    return msgspec.structs.replace(
+        found,
+        kept_by=[code for code in found.kept_by if covered is None or code in covered],
+        recounts=[],
+        needs_operation=bool(found.recounts),
+    )

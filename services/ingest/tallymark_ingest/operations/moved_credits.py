@@ -1,0 +1,92 @@
+"""Rebalances the credits that moved with a join when the usage of their original account is recounted.
+
+Every gateway polls for differences. Each step is a single idempotent event, so gateways don't need to
+coordinate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from tallymark import AsyncClient
+from tallymark_ingest.accounts.joins import JoinAdmin
+from tallymark_ingest.operations import join_credits
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.rules.joins import JoinRecord
+
+_log = logging.getLogger(__name__)
+
+_POLL_S: Final = 2.0
+_IDLE_S: Final = 60.0  # between two polls while no credits have moved
+_POLLED_MAX: Final = 100  # joins at a time
+_CALL_S: Final = 5.0
+
+
+class MovedCredits:
+    """`start` it, `close` it. `connected` returns a client of this cluster."""
+
+    def __init__(self, joins: JoinAdmin, connected: Callable[[], Awaitable[AsyncClient]]) -> None:
+        self._joins = joins
+        self._connected = connected
+        self._seen: join_credits.Seen = {}
+        self._comparing = asyncio.Lock()  # a comparison makes others due, which must not be under way
+        self._is_due = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Begin to poll."""
+        self._task = asyncio.get_running_loop().create_task(self._poll(), context=contextvars.Context())
+
+    async def close(self) -> None:
+        """Stop polling."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    def wake(self) -> None:
+        """Poll now: accounts have been joined."""
+        self._is_due.set()
+
+    async def follow(self, account: int) -> None:
+        """Move the differences for an account whose usage was corrected a moment ago.
+
+        The polls repeat a failed attempt.
+        """
+        with contextlib.suppress(TallymarkError):
+            reached = {account}  # by the credits, which later joins may have moved on
+            for join in await self._joins.with_moved_credits():
+                if not reached.isdisjoint((join.account_id, join.into_id)):
+                    if not join.is_joined:
+                        reached.add(join.account_id)
+                    await self._compare(join)
+
+    async def catch_up(self) -> None:
+        """Move the differences of all joins at once. A test clock asks for that. Raises TallymarkError."""
+        for join in await self._joins.with_moved_credits():
+            await self._compare(join)
+
+    async def _poll(self) -> None:
+        pause_s, done = _POLL_S, 0  # differences may have been waiting while no gateway ran
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._is_due.wait()
+            self._is_due.clear()
+            try:
+                joins = await self._joins.with_moved_credits()
+                pause_s = _POLL_S if joins else _IDLE_S
+                done = done if done < len(joins) else 0
+                for join in joins[done : done + _POLLED_MAX]:
+                    done += 1
+                    await self._compare(join)
+            except TallymarkError as error:
+                _log.info("moved credits can't be compared at present: %s", error.message)
+
+    async def _compare(self, join: JoinRecord) -> None:
+        async with self._comparing:
+            await join_credits.rebalance(await self._connected(), join, self._seen, _CALL_S)
