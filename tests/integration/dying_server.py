@@ -49,10 +49,10 @@ class Death:
 
 def shrink_archives(rows: int) -> None:
     """Merge archived files, make them final and send them to their home at a few rows."""
-    from tallymark_store.archive import home_keeper, merge_policy
+    from tallymark_store.archive import merge_policy, uploader
 
     merge_policy.FAN_IN, merge_policy.BASE_ROWS, merge_policy.ROWS_MAX = 3, rows // 9, rows
-    home_keeper.POLL_S = 0.02
+    uploader.POLL_S = 0.02
 
 
 if __name__ == "__main__":

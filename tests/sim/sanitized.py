@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from unittest import mock
 
 from tallymark_store.checkpoints import spiller
-from tallymark_store.fold import cold_units, spilled_copies, unit_files
+from tallymark_store.fold import cold_groups, spilled_copies
+from tallymark_store.fold.files import cell_files
 
 from .profile import IS_SANITIZED, ROOT
 
@@ -32,8 +33,8 @@ def small_buffers() -> Iterator[None]:
     """Shrink the buffers within the block."""
     with (
         mock.patch.object(spiller, "PIECE_RECORDS", RECORDS),
-        mock.patch.multiple(unit_files, UNIT_RECORDS_MAX=RECORDS, _WRITTEN_RECORDS=RECORDS),
-        mock.patch.object(cold_units, "UNIT_RECORDS_MAX", RECORDS),
+        mock.patch.multiple(cell_files, UNIT_RECORDS_MAX=RECORDS, _WRITTEN_RECORDS=RECORDS),
+        mock.patch.object(cold_groups, "UNIT_RECORDS_MAX", RECORDS),
         mock.patch.object(spilled_copies, "_COPIED_RECORDS", 2 * RECORDS),
     ):
         yield

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from tallymark import AsyncClient, UnavailableError, current_month
 from tallymark_node import dev
 from tallymark_node.main import cli
-from tallymark_store.archive import home_keeper, merge_policy
+from tallymark_store.archive import merge_policy, uploader
 
 from .test_node_backup import METRICS, restored, send, settings_of, take, totals
 
@@ -29,7 +29,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     monkeypatch.setattr(merge_policy, "BASE_ROWS", 20)
     monkeypatch.setattr(merge_policy, "ROWS_MAX", 180)
-    monkeypatch.setattr(home_keeper, "POLL_S", 0.01)
+    monkeypatch.setattr(uploader, "POLL_S", 0.01)
 
 
 @pytest.fixture

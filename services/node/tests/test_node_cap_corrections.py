@@ -135,7 +135,7 @@ async def test_the_revert_of_a_correction_from_earlier_rules_counts_no_event_twi
     await site.stop()
     site._folder = tmp_path / "earlier"
     with monkeypatch.context() as earlier:
-        earlier.setattr(fitness, "RULES_VERSION", rules.EXACT_CAPS - 1)
+        earlier.setattr(fitness, "RULES_VERSION", rules.V13_EXACT_CAPS - 1)
         await site.start()
         await site.create()
         await site.define(MEMBER, MONTHLY, DAILY)

@@ -83,7 +83,7 @@ async def test_counts_without_digests_run_to_the_end_of_their_windows(
     await site.stop()
     site._folder = tmp_path / "earlier"
     with monkeypatch.context() as earlier:
-        earlier.setattr(fitness, "RULES_VERSION", rules.EXACT_CAPS - 1)
+        earlier.setattr(fitness, "RULES_VERSION", rules.V13_EXACT_CAPS - 1)
         await site.start()
         await site.create()
         await site.define(DAILY, Cap("member", 90, "day", per="member"))
@@ -91,7 +91,10 @@ async def test_counts_without_digests_run_to_the_end_of_their_windows(
         await site.client.query_realtime("acme", "calls")
         partition = partition_of(site)
         parts = ledger_parts(partition.judged.ledger, partition.applied, partition.judged.last_append_ns)
-        assert (partition.judged.rules.version, parts["ledger.counts"].itemsize) == (rules.EXACT_CAPS - 1, 40)
+        assert (partition.judged.rules.version, parts["ledger.counts"].itemsize) == (
+            rules.V13_EXACT_CAPS - 1,
+            40,
+        )
         if has_checkpoint:
             await site.node._store.checkpointer.take()
     await site.go_to(at(3, 12, 11))

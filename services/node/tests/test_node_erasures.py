@@ -1,4 +1,6 @@
-"""Erasing a customer on a running server: nothing of the customer is left in any file, and every total stays."""
+"""Erasing a customer on a running server: nothing of the customer is left in any file, and every total
+stays.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +44,9 @@ from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import StoreBackup
 from tallymark_protocol.values.account_names import home_of
 from tallymark_protocol.values.identifiers import partition_of
-from tallymark_store.archive import home_keeper, merge_policy, retention
+from tallymark_store.archive import merge_policy, retention, uploader
 from tallymark_store.checkpoints import erasure_purge
-from tallymark_store.fold.erased import erased_string
+from tallymark_store.fold.erased_accounts import erased_string
 
 from .test_node_backup import settings_of, take, wait_spilled
 
@@ -83,7 +85,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     monkeypatch.setattr(merge_policy, "BASE_ROWS", 20)
     monkeypatch.setattr(merge_policy, "ROWS_MAX", 180)
-    monkeypatch.setattr(home_keeper, "POLL_S", 0.01)
+    monkeypatch.setattr(uploader, "POLL_S", 0.01)
     monkeypatch.setattr(erasure_purge, "POLL_S", 0.02)
     monkeypatch.setattr(erasure_purge, "REST_FIRST_S", 0.1)
     monkeypatch.setattr(erasure_purge, "REST_MAX_S", 0.2)
@@ -132,7 +134,9 @@ def events_of(account: int | str, first: int, count: int) -> list[Event]:
 
 
 async def fill(node: dev.Node, client: AsyncClient, rounds: int = 8) -> int:
-    """Give the customer and others a history in archive, checkpoints and log; return the customer's number."""
+    """Give the customer and others a history in archive, checkpoints and log; return the customer's
+    number.
+    """
     for schema in METRICS:
         await client.metrics.create(schema)
     await client.features.create(Feature(code="api", draws=[Draw("calls")]))
@@ -163,7 +167,9 @@ async def correct(client: AsyncClient) -> None:
 
 
 async def answers(client: AsyncClient, number: int) -> list[object]:
-    """Return totals from cells and from raw events, of the customer and of all, and the events of the others."""
+    """Return totals from cells and from raw events, of the customer and of all, and the events of the
+    others.
+    """
     found: list[object] = []
     for account in (number, None, "ann"):
         for span in (DAYS, RAGGED):
@@ -193,7 +199,9 @@ async def until(condition) -> None:
 
 @pytest.mark.parametrize("kind", ["archive", "off", "home", "spilled"])
 async def test_nothing_is_left_and_totals_stay(tmp_path: Path, kind: str) -> None:
-    """A search finds the customer in every kind of file before, and in none afterwards, also after a restart."""
+    """A search finds the customer in every kind of file before, and in none afterwards, also after a
+    restart.
+    """
     others = {
         "off": {"archive": "off"},
         "home": {"archive_url": str(tmp_path / "bucket"), "archive_cache_bytes": 0},

@@ -132,7 +132,7 @@ async def test_grants_are_sought_from_the_first_one_on_also_of_a_deleted_feature
 
 async def test_a_log_of_rules_12_counts_the_entries_and_lists_them_after_the_upgrade(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(fitness, "RULES_VERSION", rules.UNCOUNTED_ENTRIES - 1)
+        patch.setattr(fitness, "RULES_VERSION", rules.V13_UNCOUNTED_ENTRIES - 1)
         async with running(tmp_path) as site:
             await site.grant([1])
             assert (await site.kinds(1), site.partition.fold.state.cell_count) == (["grant"], 4)

@@ -64,7 +64,7 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.fold.schemas import ROLE_USAGE
+from tallymark_store.fold.metrics.schemas import ROLE_USAGE
 from tallymark_store.fold.spilled_copies import spilled_copies
 
 from .test_node_erasures import BEGIN, KEY, METER, StripeAccount, StripeServer, found_in, until
@@ -694,7 +694,9 @@ async def test_a_closed_cluster_refuses_and_serves_again_when_the_switch_is_give
 
 @pytest.mark.parametrize("cut_off", ["finish", "_publish", "_end"])
 async def test_a_move_that_was_cut_off_is_finished_by_another_run(cut_off: str, tmp_path: Path) -> None:
-    """Before the mark the old server goes on, and behind it the server refuses for good, also after a start."""
+    """Before the mark the old server goes on, and behind it the server refuses for good, also after a
+    start.
+    """
     async with Site(tmp_path) as site:
         await site.client.metrics.create(SCHEMAS[0])
         await site.client.ingest(Event(1, "seconds", 1, FIRST))

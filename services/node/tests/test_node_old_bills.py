@@ -31,8 +31,8 @@ from tallymark_store.calls.bills import shedding
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections import adjustment_lists
 from tallymark_store.fold import rules
-from tallymark_store.fold.correction_steps import ShedBills
-from tallymark_store.fold.month_files import MonthFile
+from tallymark_store.fold.billing.correction_steps import ShedBills
+from tallymark_store.fold.files.month_files import MonthFile
 from tallymark_store.replication import fitness
 
 pytestmark = pytest.mark.ci
@@ -128,7 +128,7 @@ async def correct_and_settle(site):
 async def test_what_rules_12_kept_in_memory_is_shed_and_answered_alike(tmp_path, monkeypatch):
     monkeypatch.setattr(shedding, "STEP", ShedBills(pages=1, adjustments=1))
     with monkeypatch.context() as earlier:
-        earlier.setattr(fitness, "RULES_VERSION", rules.MONTH_RECORDS - 1)
+        earlier.setattr(fitness, "RULES_VERSION", rules.V13_MONTH_RECORDS - 1)
         async with running(tmp_path) as site:
             await correct_and_settle(site)
             before = await site.bills(1, 2, 3), await site.adjustments()
@@ -173,7 +173,7 @@ async def test_an_erasure_leaves_the_same_in_files_as_in_memory(tmp_path, monkey
         ("tallymark.erased.0", "tallymark.erased.0"),
         ("for ann 2", "ann"),
     ]
-    monkeypatch.setattr(fitness, "RULES_VERSION", rules.MONTH_RECORDS - 1)
+    monkeypatch.setattr(fitness, "RULES_VERSION", rules.V13_MONTH_RECORDS - 1)
     assert await erased(tmp_path / "memory") == (groups, adjustments)
 
 

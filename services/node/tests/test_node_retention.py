@@ -36,7 +36,7 @@ from tallymark import (
 from tallymark_core.layouts import Cell
 from tallymark_ingest.audit import log as audit_log
 from tallymark_protocol.periods.instants import to_ns
-from tallymark_store.fold.cells import PERIOD
+from tallymark_store.fold.tables.cells import PERIOD
 from tallymark_store.verify.recount import all_cells
 
 from .test_node_move import Site, command, verified

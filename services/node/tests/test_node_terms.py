@@ -581,7 +581,7 @@ async def test_deals_are_dated_back_over_usage_and_a_closed_month(business):
 async def test_an_upgrade_keeps_the_running_month_and_brings_the_new_rules_after_it(business, monkeypatch):
     plans = Plan("pro", {"api": soft(100)}), Plan("large", {"api": soft(900)})
     with monkeypatch.context() as earlier:
-        earlier.setattr(fitness, "RULES_VERSION", rules.TERMS - 1)
+        earlier.setattr(fitness, "RULES_VERSION", rules.V13_TERMS - 1)
         async with business("03-01 09:00", *plans) as shop:
             for account, end in (
                 ("in-remainder", "04-02 17:00"),

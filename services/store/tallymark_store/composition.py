@@ -367,7 +367,7 @@ def _make_archiver(
 ) -> Archiver:
     # Late: a store without an archive needs none of it, and it takes long to import.
     from tallymark_store.archive.archiver import Archiver
-    from tallymark_store.archive.home import Home
+    from tallymark_store.archive.remote_storage import Home
 
     url = config.archive_url
     return Archiver(

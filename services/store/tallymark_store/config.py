@@ -7,7 +7,7 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.rules.retention import Retention
 from tallymark_store import memory_budget
-from tallymark_store.fold.cell_months import Ages
+from tallymark_store.fold.files.cell_months import Ages
 from tallymark_store.replication.ports import ReplicaConfig
 from tallymark_store.wal import WalConfig
 

@@ -18,7 +18,7 @@ from tallymark_store.archive.event_columns import file_schema
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.slices import plan_slice, write_slice
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import MemorySource
 

@@ -12,7 +12,7 @@ from tallymark_query.bills import differences, joined_lines, reviews, senders
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import fold
-from tallymark_store.fold.bills import Bills
+from tallymark_store.fold.billing.bills import Bills
 from tallymark_store.ledger import offers, subscription_changes
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.plan_usage import PlanUsage

@@ -10,7 +10,7 @@ from tallymark_store.corrections import plans, work
 from tallymark_store.corrections.event_reader import Reader
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import Fold
-from tallymark_store.fold.corrections import NO_OFFSETS, Corrections
+from tallymark_store.fold.billing.corrections import NO_OFFSETS, Corrections
 from tallymark_store.ledger import Ledger
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 

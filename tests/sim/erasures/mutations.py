@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark_ingest.accounts.erasures import ErasureAdmin
-from tallymark_store.archive.home_keeper import HomeKeeper
 from tallymark_store.archive.redaction import Blanking
+from tallymark_store.archive.uploader import HomeKeeper
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.fold import erased_values
-from tallymark_store.fold.erased import NOBODY
+from tallymark_store.fold.erased_accounts import NOBODY
 from tallymark_store.partition import late_events
 from tallymark_store.partition.partition import Partition
 

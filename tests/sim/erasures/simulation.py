@@ -23,7 +23,7 @@ from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.values.account_names import first_number
 from tallymark_runtime.object_stores.targets import MemoryTarget
-from tallymark_store.archive import home_keeper, merge_policy
+from tallymark_store.archive import merge_policy, uploader
 from tallymark_store.wal import WalConfig
 
 from ..calls.backups import Operator, restored_cluster
@@ -128,7 +128,7 @@ class ErasureSimulation(CallSimulation):
     def _run(self) -> None:
         with (
             mock.patch.multiple(merge_policy, FAN_IN=3, BASE_ROWS=10, ROWS_MAX=60),
-            mock.patch.object(home_keeper, "POLL_S", 0.2),
+            mock.patch.object(uploader, "POLL_S", 0.2),
         ):
             self._erase_among_faults()
 

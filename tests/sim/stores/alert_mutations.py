@@ -10,7 +10,7 @@ from tallymark_core.layouts import Cell
 from tallymark_protocol.messages import AlertRecord
 from tallymark_store.checkpoints import loader
 from tallymark_store.fold import Fold
-from tallymark_store.fold.cells import PERIOD
+from tallymark_store.fold.tables.cells import PERIOD
 
 from ..mutation import Mutation, Patch
 from .simulation import Options

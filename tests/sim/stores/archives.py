@@ -16,10 +16,10 @@ import pyarrow.parquet as pq
 from tallymark_protocol.chunks.layout import TIME_ABSENT
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive.home import objects_of
 from tallymark_store.archive.incoming_archive import is_sound
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.parquet_files import open_file
+from tallymark_store.archive.remote_storage import objects_of
 from tallymark_store.partition.folder import folder
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 

@@ -13,16 +13,17 @@ from unittest import mock
 import msgspec
 import numpy as np
 
-from tallymark_store.archive import home, home_keeper, incoming_archive, local_files
+from tallymark_store.archive import incoming_archive, local_files, uploader
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge as merging
+from tallymark_store.archive import remote_storage as home
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.checkpoints import loader, log_recycler
 from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.fold import Fold
+from tallymark_store.fold.files.cell_files import SpilledFiles
 from tallymark_store.fold.rules import FIRST, LogRules
-from tallymark_store.fold.unit_files import SpilledFiles
 from tallymark_store.ledger import Ledger, draws
 from tallymark_store.ledger.reservations import Reservations
 from tallymark_store.ledger.tables import Tables
@@ -527,7 +528,7 @@ def share_a_home() -> list[Patch]:
     def shared(partition: int, copy_id: str) -> str:
         return f"p-{partition:04d}"
 
-    return [(module, "objects_of", shared) for module in (home_keeper, local_files, archives)]
+    return [(module, "objects_of", shared) for module in (uploader, local_files, archives)]
 
 
 # ---------------------------------------------------------------- totals

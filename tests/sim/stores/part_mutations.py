@@ -11,8 +11,8 @@ import msgspec
 from tallymark_protocol.definitions.metrics import Part, decode_record
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.engine import control_records
-from tallymark_store.fold import parts as fold_parts
 from tallymark_store.fold import snapshots
+from tallymark_store.fold.metrics import parts as fold_parts
 from tallymark_store.queries import account_totals, answers
 from tallymark_store.queries.counted_parts import CountedTotals
 

@@ -19,7 +19,7 @@ from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.cluster.assignments import Assignment, assignment_key
 from tallymark_runtime.cluster.records import Leader, leader_key
 from tallymark_runtime.object_stores.targets import MemoryTarget
-from tallymark_store.archive import home_keeper, merge_policy, partition_archive, retention
+from tallymark_store.archive import merge_policy, partition_archive, retention, uploader
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.effects import Role
@@ -288,7 +288,7 @@ class Simulation(Members):
                 mock.patch.multiple(merge_policy, FAN_IN=3, BASE_ROWS=base_rows, ROWS_MAX=rows_max),
                 mock.patch.object(retention, "DAY_NS", DAY_NS),
                 mock.patch.object(partition_archive, "RULES_NS", DAY_NS // 4),
-                mock.patch.object(home_keeper, "POLL_S", 0.1),
+                mock.patch.object(uploader, "POLL_S", 0.1),
                 short_hashes(),
             ):
                 self._run()

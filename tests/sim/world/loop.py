@@ -22,8 +22,8 @@ from typing import Any
 
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.disk import DiskError
-from tallymark_store.archive.home import HomeError
 from tallymark_store.archive.manifest import ArchiveError
+from tallymark_store.archive.remote_storage import HomeError
 
 TURN_NS = 10_000  # how long a turn of a loop takes
 MILLISECOND = 1_000_000

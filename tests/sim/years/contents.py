@@ -15,9 +15,9 @@ from tallymark_core.layouts import Cell
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cell_months import Ages, is_old
-from tallymark_store.fold.cells import FREE
+from tallymark_store.fold.files.cell_months import Ages, is_old
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.tables.cells import FREE
 from tallymark_store.partition.partition import Partition
 from tallymark_store.verify import verify_store
 

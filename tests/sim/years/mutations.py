@@ -14,7 +14,7 @@ from tallymark_core.layouts import Cut
 from tallymark_store.checkpoints import spill_merger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.fold import retention
-from tallymark_store.fold.cell_months import Ages
+from tallymark_store.fold.files.cell_months import Ages
 from tallymark_store.fold.month_records import Flush, MonthRecords
 from tallymark_store.ledger import account_grants
 from tallymark_store.partition.restrictions import Restrictions

@@ -6,7 +6,7 @@
  *
  * Below `from`, the first offset of version 2 of the log's rules, the order time is the event time, whatever
  * the host's clock said. `since` is the append time of the record that raised the version; no earlier event
- * was appended after it. The module `tallymark_store.fold.event_order` describes the order in full.
+ * was appended after it. The module `tallymark_store.fold.tables.event_order` describes the order in full.
  */
 #ifndef TM_EVENT_ORDER_H
 #define TM_EVENT_ORDER_H

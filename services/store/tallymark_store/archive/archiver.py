@@ -21,16 +21,16 @@ from tallymark_runtime.system.system_calls import release_memory
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
 from tallymark_store.archive.archives import Archives
-from tallymark_store.archive.home import Home
-from tallymark_store.archive.home_keeper import HomeKeeper, has_had_objects
 from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.archive.local_files import LocalFiles
 from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.archive.partition_archive import Counters, PartitionArchive, Shared
 from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.reader import ReaderMemory
+from tallymark_store.archive.remote_storage import Home
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
+from tallymark_store.archive.uploader import HomeKeeper, has_had_objects
 from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload

@@ -15,8 +15,8 @@ from tallymark_framing.shields import shield
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive.archives import Archives
-from tallymark_store.archive.home import Home, HomeError, objects_of
-from tallymark_store.archive.home_cache import Cached, HomeCache, Key
+from tallymark_store.archive.remote_cache import Cached, HomeCache, Key
+from tallymark_store.archive.remote_storage import Home, HomeError, objects_of
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 

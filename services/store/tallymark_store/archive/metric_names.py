@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Code, CodeVersion
 from tallymark_core.library import core
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.metrics.schemas import SchemaTable
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]

@@ -35,7 +35,7 @@ from tallymark_store.archive.merge import verify
 from tallymark_store.archive.name_column import AccountTexts
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 
 DAY_NS: Final = 86_400 * 10**9

@@ -7,7 +7,7 @@ from typing import Final
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_store.calls.bills.stored_bills import last_closed
-from tallymark_store.fold.rules import TERMS
+from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.ledger.rules.plan_grants import Plans, features_of
@@ -26,7 +26,7 @@ def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, 
     """
     ledger, account = partition.judged.ledger, change.account
     partition.judged.rules.announced.check_change(change.from_ns, "the change of the subscription")
-    if partition.judged.rules.version < TERMS:
+    if partition.judged.rules.version < V13_TERMS:
         closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
         if closed is not None and change.from_ns < closed.end_ns:
             raise InvalidRequestError(

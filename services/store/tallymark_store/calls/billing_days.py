@@ -16,7 +16,7 @@ from tallymark_protocol.periods.zones import ZoneTable, transitions
 from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.earlier_usage import fixed_usage_until, may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.fold.rules import BILLS, TERMS
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V13_TERMS
 from tallymark_store.ledger.billing_changes import (
     billing_change,
     check_features,
@@ -94,7 +94,7 @@ def subscription_billing(
         else:
             from_ns = max(from_ns, min(running.start_ns, at_once_ns))
     check_features(ledger)
-    if clock_ns and partition.judged.rules.version < TERMS:
+    if clock_ns and partition.judged.rules.version < V13_TERMS:
         raise UnavailableError("a store in the cluster doesn't support anchors yet: finish the upgrade")
     if from_ns < at_once_ns:
         billing = Billing(from_ns, day, zone, clock_ns=clock_ns)
@@ -111,7 +111,7 @@ def subscription_billing(
 
 def _set_ns(partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int) -> int:
     """Return `SetBilling.set_ns` of a billing that begins now or earlier."""
-    if partition.judged.rules.version < BILLS:
+    if partition.judged.rules.version < V12_PLANS_AND_BILLS:
         return -1
     return now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0
 

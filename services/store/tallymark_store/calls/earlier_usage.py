@@ -11,8 +11,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.fold.account_totals import period_stats
-from tallymark_store.fold.rules import TERMS
+from tallymark_store.fold.reads.account_totals import period_stats
+from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.usage_rows import usage_rows
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_ns
@@ -82,7 +82,7 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
         if record.deleted or (first := next(ledger.tables.chain(account, place), -1)) < 0:
             continue
         beginning = ledger.versions.beginnings.get(place)
-        if beginning is None or partition.judged.rules.version < TERMS:
+        if beginning is None or partition.judged.rules.version < V13_TERMS:
             found += [min(end_ns, now_ns + 1) for _, end_ns, *_ in ledger.months_of(first)]
             continue
         opened_ns = beginning.append_ns if beginning.has_opening else 0

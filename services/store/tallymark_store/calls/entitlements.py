@@ -64,7 +64,7 @@ from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import BILLS, PLANS
+from tallymark_store.fold.rules import V9_MONTHLY_USAGE, V12_PLANS_AND_BILLS
 from tallymark_store.ledger.cap_changes import cap_change
 from tallymark_store.ledger.cap_states import cap_states
 from tallymark_store.ledger.ended_months import EndedMonths
@@ -202,9 +202,9 @@ class EntitlementCalls:
 
     def _set_billing(self, partition: Partition, call: BillingSet, entry: AuditEntry | None) -> None:
         store, day, zone = self._store, check_billing_day(call.day), zone_of(call.zone)
-        if partition.judged.rules.version < PLANS:
+        if partition.judged.rules.version < V9_MONTHLY_USAGE:
             store.raise_rules(partition)
-        if partition.judged.rules.version < PLANS:
+        if partition.judged.rules.version < V9_MONTHLY_USAGE:
             raise UnavailableError(
                 "a store in the cluster doesn't support billing days yet: finish the upgrade"
             )
@@ -291,7 +291,7 @@ class EntitlementCalls:
         """Write what a call changes; return whether it, or an earlier attempt at it, has changed anything."""
         store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
         store.raise_rules(store.appends.leading(partition.partition))
-        if partition.judged.rules.version < BILLS:
+        if partition.judged.rules.version < V12_PLANS_AND_BILLS:
             raise UnavailableError("a store in the cluster doesn't support caps yet: finish the upgrade")
         if partition.judged.erased.offset_of(call.account_id) >= 0:
             raise InvalidRequestError(f"account {call.account_id} was erased, so it has no caps")

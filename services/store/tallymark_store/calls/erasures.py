@@ -21,7 +21,7 @@ from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.catalogs.erasures import ErasureCatalog, advance
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import ERASURES
+from tallymark_store.fold.rules import V10_ERASURES
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.partition import Partition
 
@@ -93,9 +93,9 @@ class ErasureCalls:
         Raises as `Appends.leading`.
         """
         partition = self._store.appends.leading(number)
-        if partition.judged.rules.version < ERASURES:
+        if partition.judged.rules.version < V10_ERASURES:
             self._store.raise_rules(partition)
-        if partition.judged.rules.version < ERASURES:
+        if partition.judged.rules.version < V10_ERASURES:
             raise UnavailableError(
                 "erasing accounts requires all stores in the cluster to run a release that supports "
                 "erasures: finish the upgrade"

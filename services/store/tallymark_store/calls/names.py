@@ -23,7 +23,7 @@ from tallymark_protocol.values.account_names import encode_name
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import NAMES
+from tallymark_store.fold.rules import V3_ACCOUNT_NAMES
 from tallymark_store.partition.account_names import NamesChange, listed
 from tallymark_store.partition.partition import Partition
 
@@ -143,9 +143,9 @@ class NameCalls:
 
     def _check_rules(self, partition: Partition) -> None:
         """Refuse to register names until every store with a copy of the partition can read the records."""
-        if partition.judged.rules.version < NAMES:
+        if partition.judged.rules.version < V3_ACCOUNT_NAMES:
             self._store.raise_rules(partition)
-        if partition.judged.rules.version < NAMES:
+        if partition.judged.rules.version < V3_ACCOUNT_NAMES:
             raise UnavailableError(
                 "account names require all stores in the cluster to run a release that supports them: finish "
                 "the upgrade"

@@ -41,8 +41,8 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
-from tallymark_store.fold.active_accounts import Accounts, active_accounts
-from tallymark_store.fold.parts import counting
+from tallymark_store.fold.metrics.parts import counting
+from tallymark_store.fold.reads.active_accounts import Accounts, active_accounts
 from tallymark_store.partition.named_records import with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntArray

@@ -27,9 +27,9 @@ from tallymark_protocol.rules.retention import NOTICE_NS, Retention, horizons_by
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.late_events import earliest_of_load
+from tallymark_store.fold.billing.late_events import earliest_of_load
 from tallymark_store.fold.retention import used_months
-from tallymark_store.fold.rules import RETENTION, AnnounceHorizons, DeleteMonths
+from tallymark_store.fold.rules import V13_RETENTION, AnnounceHorizons, DeleteMonths
 from tallymark_store.partition.partition import Partition
 
 _ACCOUNTS_A_TURN: Final = 2_000
@@ -141,7 +141,7 @@ class RetentionCalls:
 def _holds_of(partition: Partition) -> Iterator[Hold]:
     """Yield what a partition needs old data for, apart from open bills: the oldest of each kind."""
     rules, fold = partition.judged.rules, partition.fold
-    if rules.version < RETENTION:
+    if rules.version < V13_RETENTION:
         yield Hold(0, "a store runs an older release: finish the upgrade")
     if rules.restored_ns >= 0:
         yield Hold(

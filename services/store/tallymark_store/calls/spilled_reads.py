@@ -8,9 +8,9 @@ from tallymark_protocol import limits
 from tallymark_protocol.messages import StoreAlerts, StoreRealtime, StoreTotals
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.fold.wanted_units import units_between
+from tallymark_store.fold.files.wanted_groups import units_between
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.queries.answers import FILED_ALERTS_SCANNED_MAX
 from tallymark_store.wal.pages import PageCheck
 

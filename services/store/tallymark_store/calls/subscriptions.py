@@ -48,7 +48,7 @@ from tallymark_store.calls.what_if.calls import WhatIfCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import BILLS
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger.billing_changes import next_microsecond
 from tallymark_store.ledger.records import SetBilling, SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
@@ -157,7 +157,7 @@ class SubscriptionCalls:
             await store.features.catch_up()
             partition.schemas_stale = True
         store.raise_rules(self._leading(partition))
-        if partition.judged.rules.version < BILLS:
+        if partition.judged.rules.version < V12_PLANS_AND_BILLS:
             raise UnavailableError("a store in the cluster doesn't support plans yet: finish the upgrade")
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)

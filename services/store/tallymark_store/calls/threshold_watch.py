@@ -28,9 +28,9 @@ from tallymark_protocol.periods.timelines import unit_runs
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.cells import signed
-from tallymark_store.fold.correction_steps import packed
-from tallymark_store.fold.reached_totals import ReachedTotals
+from tallymark_store.fold.alerts.reached_totals import ReachedTotals
+from tallymark_store.fold.billing.correction_steps import packed
+from tallymark_store.fold.tables.cells import signed
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import AllAccountsRead, IntArray
 from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, due_totals, next_value

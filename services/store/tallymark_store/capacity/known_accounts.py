@@ -16,9 +16,9 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
-from tallymark_store.fold.cells import FREE, PERIOD
-from tallymark_store.fold.unit_files import SpilledFile
-from tallymark_store.fold.units import combos_of
+from tallymark_store.fold.files.cell_files import SpilledFile
+from tallymark_store.fold.files.cell_groups import combos_of
+from tallymark_store.fold.tables.cells import FREE, PERIOD
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.restrictions import Accounts
 

@@ -14,8 +14,8 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry, open_ids
 from tallymark_store.checkpoints.spilled_files import open_alerts, open_cells, open_month_file
-from tallymark_store.fold.month_files import MonthFileDamagedError
-from tallymark_store.fold.unit_files import TotalsDamagedError
+from tallymark_store.fold.files.cell_files import TotalsDamagedError
+from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError

@@ -18,7 +18,7 @@ from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.spilled_files import open_month_file
-from tallymark_store.fold.month_files import MonthFile, MonthFileDamagedError, MonthFileEncoder
+from tallymark_store.fold.files.month_files import MonthFile, MonthFileDamagedError, MonthFileEncoder
 from tallymark_store.fold.month_records import FileGroup, Flush
 
 _log = logging.getLogger(__name__)

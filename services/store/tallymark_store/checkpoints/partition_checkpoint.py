@@ -32,9 +32,9 @@ from tallymark_store.checkpoints.snapshot_publisher import publish_late
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
-from tallymark_store.fold.growing_arrays import transient_rows
 from tallymark_store.fold.month_records import Flush, listed
 from tallymark_store.fold.snapshots import snapshot_of
+from tallymark_store.fold.tables.growing_arrays import transient_rows
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.partition import Partition

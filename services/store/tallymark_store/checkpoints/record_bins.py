@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell
 from tallymark_runtime.disk import File
-from tallymark_store.fold.cells import CELL_BYTES
+from tallymark_store.fold.tables.cells import CELL_BYTES
 
 Ints = npt.NDArray[np.int64]
 

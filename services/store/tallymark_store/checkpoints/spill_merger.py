@@ -20,9 +20,10 @@ from tallymark_store.checkpoints import checkpoint, spilled_files
 from tallymark_store.checkpoints.spill_writer import SpillWriter
 from tallymark_store.checkpoints.spilled_files import Ints, mergeable, settling
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold import cell_floors, cell_months
-from tallymark_store.fold.alert_files import AlertFile
-from tallymark_store.fold.unit_files import SpilledFile, SpilledFiles, merged_records
+from tallymark_store.fold import cell_floors
+from tallymark_store.fold.files import cell_months
+from tallymark_store.fold.files.alert_files import AlertFile
+from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles, merged_records
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)

@@ -17,9 +17,9 @@ from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
 from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold import cell_months
-from tallymark_store.fold.alert_files import AlertFile
-from tallymark_store.fold.unit_files import SpilledFile, merged_records
+from tallymark_store.fold.files import cell_months
+from tallymark_store.fold.files.alert_files import AlertFile
+from tallymark_store.fold.files.cell_files import SpilledFile, merged_records
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition

@@ -17,14 +17,14 @@ from tallymark_runtime.disk import ByteArray, Disk, File
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints.checkpoint import CheckpointError, open_file
 from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
-from tallymark_store.fold import alert_files, unit_files
-from tallymark_store.fold.alert_files import AlertFile
-from tallymark_store.fold.file_headers import SpilledFileError
-from tallymark_store.fold.month_files import MonthFile
-from tallymark_store.fold.unit_files import (
+from tallymark_store.fold.files import alert_files, cell_files
+from tallymark_store.fold.files.alert_files import AlertFile
+from tallymark_store.fold.files.cell_files import (
     SpilledFile,
     TotalsDamagedError,
 )
+from tallymark_store.fold.files.file_headers import SpilledFileError
+from tallymark_store.fold.files.month_files import MonthFile
 
 Ints = npt.NDArray[np.int64]
 F = TypeVar("F")  # a file as it is read
@@ -59,8 +59,8 @@ def write_cells(
         DiskError: the disk refuses; nothing of the file stays.
         DamagedError: a file that the records are read from is damaged; nothing of the new file stays.
     """
-    room.check(disk, name, unit_files.file_bytes_max(record_count, unit_count))
-    buffers = unit_files.encode(partition, records, record_count, unit_count)
+    room.check(disk, name, cell_files.file_bytes_max(record_count, unit_count))
+    buffers = cell_files.encode(partition, records, record_count, unit_count)
     return _write(disk, name, partition, buffers, open_cells, room)
 
 

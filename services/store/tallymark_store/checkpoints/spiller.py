@@ -38,10 +38,11 @@ from tallymark_store.checkpoints.spill_merger import SpillMerger
 from tallymark_store.checkpoints.spill_writer import SpillWriter
 from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold import Fold, cell_months, cold_units, rules
-from tallymark_store.fold.alert_files import in_pieces
-from tallymark_store.fold.thresholds import ALERT_BYTES
-from tallymark_store.fold.unit_files import PIECE_RECORDS, Piece
+from tallymark_store.fold import Fold, cold_groups, rules
+from tallymark_store.fold.files import cell_months
+from tallymark_store.fold.files.alert_files import in_pieces
+from tallymark_store.fold.files.cell_files import PIECE_RECORDS, Piece
+from tallymark_store.fold.tables.thresholds import ALERT_BYTES
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -189,7 +190,9 @@ class Spilling:
 
         async def shed(partition: Partition) -> None:
             number, fold = partition.partition, partition.fold
-            if fold.rules.version < rules.AGES or (number in self._aged and not _has_dropped(fold)):
+            if fold.rules.version < rules.V13_FILES_BY_MONTH or (
+                number in self._aged and not _has_dropped(fold)
+            ):
                 return
             before = fold.state.spilled.names, fold.alerts.files.names
             await self._shed(partition, cut)
@@ -203,7 +206,7 @@ class Spilling:
             _log.warning("ended months could not be spilled: %s", error)
             self._aging_retry_ns = aging.clock.monotonic_ns() + AGING_RETRY_NS
 
-    async def _shed(self, partition: Partition, cut: cold_units.Ints) -> None:
+    async def _shed(self, partition: Partition, cut: cold_groups.Ints) -> None:
         """Spill a partition's old months, settle their files, and keep the filters of the other months only."""
         fold = partition.fold
         await self.spill_below(partition, cut, is_warm=False)
@@ -221,7 +224,7 @@ class Spilling:
 
     def _files_max(self, partition: Partition, files_max: int) -> int:
         """Return how many files of a kind a partition may have: another store could not be sent more."""
-        is_mixed = self._aging is not None and partition.fold.rules.version < rules.AGES
+        is_mixed = self._aging is not None and partition.fold.rules.version < rules.V13_FILES_BY_MONTH
         return min(files_max, checkpoint.EARLIER_FILES_MAX) if is_mixed else files_max
 
     # ------------------------------------------------------------ cells
@@ -266,10 +269,10 @@ class Spilling:
             UnavailableError: the copy was discarded meanwhile.
         """
         await self.spill_below(
-            partition, cold_units.coldest(partition.fold, fraction, partition.judged.last_append_ns)
+            partition, cold_groups.coldest(partition.fold, fraction, partition.judged.last_append_ns)
         )
 
-    async def spill_below(self, partition: Partition, cut: cold_units.Ints, *, is_warm: bool = True) -> None:
+    async def spill_below(self, partition: Partition, cut: cold_groups.Ints, *, is_warm: bool = True) -> None:
         """Take the cells below a cut out of memory.
 
         `is_warm`: events are expected for their months. Raises as `spill`.
@@ -277,7 +280,7 @@ class Spilling:
         fold = partition.fold
         floors = fold.state.floors
         set_sizes = np.zeros(0, dtype=np.int32)
-        for counted in cold_units.set_sizes(fold):
+        for counted in cold_groups.set_sizes(fold):
             set_sizes = counted
             await self._pause(partition)
         row = 0
@@ -285,7 +288,7 @@ class Spilling:
             piece = Piece(cut, fold.state.cell_rows, PIECE_RECORDS)
             while row < fold.state.cell_rows:
                 end = min(row + SLICE_ROWS, fold.state.cell_rows)
-                row = cold_units.collect(fold, piece, row, end, set_sizes)
+                row = cold_groups.collect(fold, piece, row, end, set_sizes)
                 await self._pause(partition)
                 if row < end:
                     break  # the piece is full
@@ -297,7 +300,7 @@ class Spilling:
             ):
                 self._is_short = True  # the next turn goes on, if files could be merged
                 return
-            for _ in cold_units.collect_sets(fold, piece):
+            for _ in cold_groups.collect_sets(fold, piece):
                 await self._pause(partition)
             for units in months:
                 what = piece.sorted_records(units), int(units[:, Unit.LENGTH].sum()), len(units)
@@ -322,7 +325,7 @@ class Spilling:
                 await partition.hold.wait()  # for an erasure's scan
                 self._writer.check(partition)
                 end = piece.end_of_slice(first, SLICE_RECORDS)
-                self.spilled_units += cold_units.evict(fold, piece, first, end)
+                self.spilled_units += cold_groups.evict(fold, piece, first, end)
                 first = end
                 await asyncio.sleep(0)
         self._writer.check(partition)

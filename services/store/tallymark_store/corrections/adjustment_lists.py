@@ -12,7 +12,7 @@ from tallymark_protocol.messages import AdjustmentLine, AdjustmentList
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number
 from tallymark_store.corrections.month_accounts import recorded_accounts
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold.adjustments import ADJUSTMENT_KINDS, place_of
+from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS, place_of
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition

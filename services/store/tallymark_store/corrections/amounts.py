@@ -33,9 +33,9 @@ from tallymark_protocol.periods.timelines import (
 )
 from tallymark_store.corrections.event_reader import Reader, rows_of
 from tallymark_store.corrections.plans import CorrectionPlan, Standing
-from tallymark_store.fold.cell_stats import moment_of
-from tallymark_store.fold.correction_steps import Ints
-from tallymark_store.fold.schemas import SlotPart
+from tallymark_store.fold.billing.correction_steps import Ints
+from tallymark_store.fold.metrics.schemas import SlotPart
+from tallymark_store.fold.reads.cell_stats import moment_of
 from tallymark_store.queries.held_amounts import stats_of_total
 
 Bounds = tuple[int, int]

@@ -18,7 +18,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.totals.bill_lines import spans_periods
 from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.fold import Fold
-from tallymark_store.fold.correction_steps import LinesFinal
+from tallymark_store.fold.billing.correction_steps import LinesFinal
 
 _REVIEW_NS: Final = DAY_NS  # within which a review follows
 

@@ -39,7 +39,7 @@ from tallymark_protocol.rules.corrections import check_settlement, check_terms
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.corrections.adjustment_lists import PAGE_ADJUSTMENTS, AdjustmentLists
 from tallymark_store.corrections.work import Tools, Work
-from tallymark_store.fold.correction_steps import Settle
+from tallymark_store.fold.billing.correction_steps import Settle
 from tallymark_store.partition.partition import Partition
 
 T = TypeVar("T")

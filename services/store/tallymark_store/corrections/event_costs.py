@@ -17,9 +17,9 @@ from tallymark_protocol.definitions.voids import voided_place, voided_properties
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.corrections.plans import Standing
-from tallymark_store.fold.cells import signed
-from tallymark_store.fold.correction_steps import Ints, SealedValue
-from tallymark_store.fold.corrections import are_among
+from tallymark_store.fold.billing.correction_steps import Ints, SealedValue
+from tallymark_store.fold.billing.corrections import are_among
+from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger.versions import BEFORE_BOOKS, Usage, UsageSlot, Versions
 from tallymark_store.queries.scan.value_pages import Values
 

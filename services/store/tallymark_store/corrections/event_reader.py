@@ -17,7 +17,7 @@ from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.corrections.selection import backfilled_offset, check_count, copies_in_second, storing_of
 from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.raw_reads import RawReads, Window

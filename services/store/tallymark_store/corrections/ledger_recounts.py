@@ -17,8 +17,8 @@ from tallymark_runtime.system.loops import share
 from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
-from tallymark_store.fold.month_files import MonthFileDamagedError
-from tallymark_store.fold.rules import TERMS
+from tallymark_store.fold.files.month_files import MonthFileDamagedError
+from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
@@ -109,7 +109,7 @@ class LedgerRecounts:
             judged = partition.judged
             if not partition.epoch or partition.error is not None:
                 return
-            if judged.rules.version < TERMS or not judged.ledger.versions.beginnings:
+            if judged.rules.version < V13_TERMS or not judged.ledger.versions.beginnings:
                 return
             now_ns = store.appends.wall_ns(number)
             generation, last_month = store.generation(number), last_month_to_shed(now_ns)

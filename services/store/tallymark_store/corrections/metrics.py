@@ -13,7 +13,7 @@ from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.rules.corrections import sealed_change_error
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.parts import counts_at
+from tallymark_store.fold.metrics.parts import counts_at
 
 
 class Held(NamedTuple):

@@ -22,9 +22,8 @@ from tallymark_protocol.rules.corrections import amended_value, sealed_error
 from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.cells import signed
-from tallymark_store.fold.correction_steps import Ints, SealedValue, Step, Use, packed
-from tallymark_store.fold.corrections import (
+from tallymark_store.fold.billing.correction_steps import Ints, SealedValue, Step, Use, packed
+from tallymark_store.fold.billing.corrections import (
     NO_OFFSETS,
     Correction,
     Corrections,
@@ -33,6 +32,7 @@ from tallymark_store.fold.corrections import (
     without,
 )
 from tallymark_store.fold.rules import LogRules
+from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.cap_corrections import capped_properties
 from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX

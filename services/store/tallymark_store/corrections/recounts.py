@@ -24,9 +24,9 @@ from tallymark_store.corrections.event_reader import Reader, rows_of
 from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.corrections.totals import Bounds
 from tallymark_store.fold import Fold
-from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cells import NO_COMBO, PERIOD, signed
-from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.fold.billing.correction_steps import Ints
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.tables.cells import NO_COMBO, PERIOD, signed
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 
 _MEMBER: Final = 1  # the state of a scan's entry whose value is in the set

@@ -15,7 +15,7 @@ from tallymark_store.corrections.amounts import amounts_of
 from tallymark_store.corrections.event_reader import Reader, rows_of
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.corrections.plans import CorrectionPlan, Standing
-from tallymark_store.fold.correction_steps import SealedValue
+from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.stepped_reads import row_stats

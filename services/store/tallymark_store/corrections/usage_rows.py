@@ -37,7 +37,7 @@ from tallymark_store.corrections.event_costs import (
 from tallymark_store.corrections.plans import Standing, standing_of
 from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, posted_amount, whole_days
 from tallymark_store.corrections.work import Tools
-from tallymark_store.fold.wanted_units import units_between
+from tallymark_store.fold.files.wanted_groups import units_between
 from tallymark_store.ledger.account_grants import AccountGrants
 from tallymark_store.ledger.tables import Rows, Tables
 from tallymark_store.ledger.usage_rows import UsageRow, read_usage_row

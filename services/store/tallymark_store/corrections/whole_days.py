@@ -17,7 +17,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import DayRow, day_rows
+from tallymark_store.fold.reads.account_totals import DayRow, day_rows
 from tallymark_store.ledger.versions import Usage, UsageSlot, Versions
 
 _AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX

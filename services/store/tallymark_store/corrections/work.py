@@ -53,9 +53,9 @@ from tallymark_store.corrections.totals import changes_of
 from tallymark_store.engine.own_appends import append_own
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.correction_steps import Ints, Step, packed
-from tallymark_store.fold.corrections import Correction, merged, without
-from tallymark_store.fold.rules import BILLS, LATE_AMENDMENTS, TERMS
+from tallymark_store.fold.billing.correction_steps import Ints, Step, packed
+from tallymark_store.fold.billing.corrections import Correction, merged, without
+from tallymark_store.fold.rules import V11_LATE_AMENDMENTS, V12_PLANS_AND_BILLS, V13_TERMS
 from tallymark_store.partition.named_records import named
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import check_not_erased
@@ -309,7 +309,7 @@ class Work:
 
         A review finds what changes on the bill that has them.
         """
-        if not self._joined or self._partition.judged.rules.version < BILLS:
+        if not self._joined or self._partition.judged.rules.version < V12_PLANS_AND_BILLS:
             return []
         joined = (held for held in events if held.event.account_id in self._joined)
         return sorted(
@@ -322,7 +322,7 @@ class Work:
         )
 
     def _awaited(self, metrics: Concerned, events: Iterable[Held]) -> list[tuple[int, int, int, int]]:
-        return awaited_of(metrics, events) if self._partition.judged.rules.version >= TERMS else []
+        return awaited_of(metrics, events) if self._partition.judged.rules.version >= V13_TERMS else []
 
     def _own_adjustments(
         self, metrics: Concerned, changes: list[tuple[int, TotalChange]], deferred: list[int]
@@ -337,7 +337,7 @@ class Work:
                 max(start_ns, change.start_ns) < min(end_ns, change.end_ns) for start_ns, end_ns in ranges
             )
 
-        if self._partition.judged.rules.version >= TERMS:
+        if self._partition.judged.rules.version >= V13_TERMS:
             records = map(metrics.schemas.record, metrics.slots)
             awaited = {record.uid for record in records if spans_periods(record.schema)}
             changes = [(uid, one) for uid, one in changes if uid not in awaited]
@@ -542,7 +542,7 @@ class Work:
         link = _following(step, replaced=packed(pairs), times=window.times, uids=uids)
         lacking = {old for old, new in pairs if new < 0}
         adjusted: list[Held] = []
-        if lacking and self._partition.judged.rules.version >= LATE_AMENDMENTS:
+        if lacking and self._partition.judged.rules.version >= V11_LATE_AMENDMENTS:
             # Without the period's raw events there is no adjustment, and the caller learns of the refusal.
             with contextlib.suppress(InvalidRequestError):
                 refused = [held for held in events if held.event.offset in lacking]

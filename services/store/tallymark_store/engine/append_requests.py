@@ -22,7 +22,7 @@ from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_store.engine.own_appends import OwnAppend
 from tallymark_store.engine.store_counters import StoreCounters
-from tallymark_store.fold.schemas import PayloadMetrics
+from tallymark_store.fold.metrics.schemas import PayloadMetrics
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Prepared, as_array

@@ -55,7 +55,7 @@ from tallymark_store.engine.append_requests import (
 )
 from tallymark_store.engine.own_appends import with_new_usage
 from tallymark_store.engine.parked_appends import ParkedAppends
-from tallymark_store.fold.rules import FEATURES, version_for
+from tallymark_store.fold.rules import V4_FEATURES, version_for
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.derived_events import count_again
@@ -623,7 +623,7 @@ class Appends:
         self._store.raise_rules(partition)
         self._store.control_records.refresh_schemas(partition)
         needed = [version_for(record) for record in self._store.features.all()]
-        if partition.judged.rules.version < max(needed, default=FEATURES):
+        if partition.judged.rules.version < max(needed, default=V4_FEATURES):
             raise UnavailableError("a store in the cluster doesn't support features yet: finish the upgrade")
 
     # ------------------------------------------------------------ start and end

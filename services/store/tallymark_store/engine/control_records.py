@@ -28,9 +28,9 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
 from tallymark_protocol.wire.codec import encode
 from tallymark_store.fold import rules
-from tallymark_store.fold.correction_steps import CorrectionChange, encode_correction
-from tallymark_store.fold.parts import switched
-from tallymark_store.fold.reached_totals import ReachedTotals, encode_reached
+from tallymark_store.fold.alerts.reached_totals import ReachedTotals, encode_reached
+from tallymark_store.fold.billing.correction_steps import CorrectionChange, encode_correction
+from tallymark_store.fold.metrics.parts import switched
 from tallymark_store.ledger.records import LedgerChange, encode_ledger_change
 from tallymark_store.partition.account_names import NamesChange, encode_names
 from tallymark_store.partition.partition import Partition
@@ -81,9 +81,12 @@ class ControlRecords:
         if not partition.judged.schemas.count:
             fitness = self._store.replicating.fitness
             self.raise_rules(partition, fitness.rules_version(partition.partition, has_events=False))
-        if record.schema.has_retired_thresholds and partition.judged.rules.version < rules.PLANS:
+        if record.schema.has_retired_thresholds and partition.judged.rules.version < rules.V9_MONTHLY_USAGE:
             raise UnavailableError(_OLDER_STORE)
-        if record.schema.agg_type >= FIRST_AGGREGATIONS and partition.judged.rules.version < rules.AMOUNTS:
+        if (
+            record.schema.agg_type >= FIRST_AGGREGATIONS
+            and partition.judged.rules.version < rules.V11_AMOUNTS_OVER_TIME
+        ):
             raise UnavailableError(_OLDER_STORE)
         if _has_other_clocks(partition, record):
             # No event before this record is timed later than this.
@@ -107,7 +110,7 @@ class ControlRecords:
         seals_anew = known is not None and known.schema.grace_seconds != record.schema.grace_seconds
         if record.deleted or not (record.parts or before or seals_anew):
             return record
-        if partition.judged.rules.version < rules.PARTS:
+        if partition.judged.rules.version < rules.V5_METRIC_PARTS:
             raise UnavailableError(_OLDER_STORE)
         open_ns, sealing_ns = 0, None
         if record.schema.grace_seconds is not None:
@@ -116,7 +119,7 @@ class ControlRecords:
             )
             if (
                 partition.judged.ledger.billings.count
-                and partition.judged.rules.version >= rules.BILLS
+                and partition.judged.rules.version >= rules.V12_PLANS_AND_BILLS
                 and is_monthly(record.schema)
             ):
                 sealing_ns = self.sealing_ns(partition)
@@ -178,7 +181,7 @@ class ControlRecords:
             UnavailableError: a store with a copy of the partition doesn't know corrections yet.
             InvalidRequestError: the record would be too large.
         """
-        if partition.judged.rules.version < rules.CORRECTIONS:
+        if partition.judged.rules.version < rules.V10_CORRECTIONS:
             raise UnavailableError(_OLDER_STORE)
         payload = encode_correction(change)
         if len(payload) > limits.REQUEST_BYTES_MAX:
@@ -267,7 +270,7 @@ class ControlRecords:
 
     def _refresh_features(self, partition: Partition) -> None:
         """Write the features that a partition lacks, or has an older version of, and which were deleted."""
-        if partition.judged.rules.version < rules.FEATURES:
+        if partition.judged.rules.version < rules.V4_FEATURES:
             return  # a store with a copy couldn't read the record yet
         features, ledger = self._store.features, partition.judged.ledger
         current = {record.uid: record for record in features.all()}

@@ -18,7 +18,7 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.estimates import Estimates
-from tallymark_store.fold.rules import PACE_ALERTS
+from tallymark_store.fold.rules import V13_PACE_ALERTS
 from tallymark_store.ledger.pace_alerts import is_due
 from tallymark_store.ledger.records import PaceAlert, PaceAlerts
 from tallymark_store.partition.partition import Partition
@@ -90,7 +90,7 @@ class PaceWatch:
         return [
             (partition, place)
             for partition in self._led()
-            if partition.judged.rules.version >= PACE_ALERTS
+            if partition.judged.rules.version >= V13_PACE_ALERTS
             for place in partition.judged.ledger.versions.beginnings
             if partition.judged.ledger.features[place].feature.alert_on_pace
         ]

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_store.engine.logged_runs import replay
-from tallymark_store.fold.unit_files import TotalsDamagedError
+from tallymark_store.fold.files.cell_files import TotalsDamagedError
 from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError

@@ -30,8 +30,8 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.rebuilds import Refolding
 from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store_counters import StoreCounters
-from tallymark_store.fold.month_files import MonthFileDamagedError
-from tallymark_store.fold.rules import HISTORIES, RaiseVersion
+from tallymark_store.fold.files.month_files import MonthFileDamagedError
+from tallymark_store.fold.rules import V2_HISTORIES, RaiseVersion
 from tallymark_store.partition.freeze import HOLDS_MAX, OwnThreads
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.driver import Identity, Replicating, SnapshotPort
@@ -155,7 +155,8 @@ class Store:
         )
         self.replicas = self.replicating.replicas  # by partition; those with a copy here
         self._hold_threads = OwnThreads(HOLDS_MAX, "totals")
-        self.tail = Tail(self.serving, lambda partition: self.folding.alerts_soon(partition), ports.offload)  # noqa: PLW0108 - it is made below
+        # It is made below.
+        self.tail = Tail(self.serving, lambda partition: self.folding.alerts_soon(partition), ports.offload)  # noqa: PLW0108
         self.folding = Folding(
             wal,
             partitions,
@@ -221,10 +222,10 @@ class Store:
             now_ns=self.clock.now_ns(),
         )
         if change is not None:
-            if self.replicating.fitness.rules_version(partition.partition) < HISTORIES:
+            if self.replicating.fitness.rules_version(partition.partition) < V2_HISTORIES:
                 return  # a store with a copy couldn't read the record yet
-            if partition.judged.rules.version < HISTORIES:
-                self.control_records.append_rules(partition, RaiseVersion(HISTORIES))
+            if partition.judged.rules.version < V2_HISTORIES:
+                self.control_records.append_rules(partition, RaiseVersion(V2_HISTORIES))
             self.control_records.append_rules(partition, change)
         partition.history_due = False
 

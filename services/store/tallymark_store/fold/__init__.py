@@ -42,6 +42,6 @@ Totals are a pure function of the log: the fold uses no clock, network or disk.
 """
 
 from tallymark_store.fold.fold import Fold
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.metrics.schemas import SchemaTable
 
 __all__ = ["Fold", "SchemaTable"]

@@ -18,11 +18,11 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Floors
 from tallymark_protocol.periods.boundaries import DAY_NS
-from tallymark_store.fold import cell_months, units
-from tallymark_store.fold.cell_months import OWN_MONTHS_END
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.files import cell_groups, cell_months
+from tallymark_store.fold.files.cell_files import SpilledFile, merged_records
+from tallymark_store.fold.files.cell_months import OWN_MONTHS_END
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState
-from tallymark_store.fold.unit_files import SpilledFile, merged_records
 
 Ints = npt.NDArray[np.int64]
 
@@ -76,7 +76,7 @@ def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) ->
     cells = members = kept = 0
     for records in merged_records(partition, files):
         dropped = records[_are_dropped(records, floors)]
-        more_cells, more_members = units.counts_of(dropped)
+        more_cells, more_members = cell_groups.counts_of(dropped)
         cells, members, kept = cells + more_cells, members + more_members, kept + len(records) - len(dropped)
     return Dropped(cells, members, kept)
 
@@ -92,7 +92,7 @@ def _are_dropped(records: Ints, floors: Ints) -> npt.NDArray[np.bool_]:
     """Return which records lie below the floors, as the core's `is_below_floors` does."""
     slots, starts = records[:, Cell.KEY] & 0xFFFFFFFF, records[:, Cell.START]
     is_own = starts < OWN_MONTHS_END
-    columns = np.where(units.combos_of(records) >= units.MEMBERS, Floors.PERIODS, Floors.DAYS)
+    columns = np.where(cell_groups.combos_of(records) >= cell_groups.MEMBERS, Floors.PERIODS, Floors.DAYS)
     lowest = floors[np.minimum(slots, len(floors) - 1), np.where(is_own, Floors.OWN_MONTHS, columns)]
     times = np.where(is_own, starts & _HIGHEST, np.maximum(starts, 0))
     found: npt.NDArray[np.bool_] = (slots < len(floors)) & (times < lowest)

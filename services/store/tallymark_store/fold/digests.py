@@ -13,7 +13,7 @@ from tallymark_protocol.definitions.metrics import encode_record
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.rules import encode_rules
 from tallymark_store.fold.spilled_copies import spilled_copies
-from tallymark_store.fold.state_arrays import StateArrays
+from tallymark_store.fold.tables.state_arrays import StateArrays
 
 Ints = npt.NDArray[np.int64]
 

@@ -26,10 +26,10 @@ from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters,
 from tallymark_protocol import limits
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold import units
-from tallymark_store.fold.dimensions import C_CODES, VALUES, WIDTH, Dimensions
-from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
+from tallymark_store.fold.erased_accounts import ERASED_TEXT, Erased, Ints
+from tallymark_store.fold.files import cell_groups
 from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, WIDTH, Dimensions
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state import HELD
 from tallymark_store.wal.errors import DamagedError, WouldWaitError
@@ -145,8 +145,8 @@ def _kept_combos(fold: Fold, erased: Erased) -> Ints:
 
 def combos_of_others(rows: Ints, erased: Erased) -> Ints:
     """Return the combinations in those cells or records whose accounts aren't erased."""
-    combos = units.combos_of(rows)
-    days = np.flatnonzero(units.has_combo(combos))
+    combos = cell_groups.combos_of(rows)
+    days = np.flatnonzero(cell_groups.has_combo(combos))
     found: Ints = combos[days[erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0]]
     return found
 

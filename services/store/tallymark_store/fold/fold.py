@@ -26,35 +26,35 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import AdjustmentLine, Mark
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import retention
-from tallymark_store.fold.adjustments import Adjustments
-from tallymark_store.fold.alert_files import AlertFiles
-from tallymark_store.fold.alert_positions import AlertPositions
-from tallymark_store.fold.alert_records import AlertRecords
-from tallymark_store.fold.billings import Billings
-from tallymark_store.fold.bills import Bills
+from tallymark_store.fold.alerts.alert_positions import AlertPositions
+from tallymark_store.fold.alerts.alert_records import AlertRecords
+from tallymark_store.fold.alerts.reached_totals import ReachedTotals
+from tallymark_store.fold.billing.adjustments import Adjustments
+from tallymark_store.fold.billing.bills import Bills
+from tallymark_store.fold.billing.correction_steps import CorrectionChange, Settle, Step, unpacked
+from tallymark_store.fold.billing.corrections import Corrections
+from tallymark_store.fold.billing.late_events import carries_over, load_slots, mark_batch, mark_switch
+from tallymark_store.fold.billing.stale_levels import LevelsRestored, LevelsWatch
 from tallymark_store.fold.cell_floors import drop_cells
-from tallymark_store.fold.correction_steps import CorrectionChange, Settle, Step, unpacked
-from tallymark_store.fold.corrections import Corrections
-from tallymark_store.fold.dimensions import Dimensions
-from tallymark_store.fold.erased import NOBODY, Erased
-from tallymark_store.fold.late_events import carries_over, load_slots, mark_batch, mark_switch
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
+from tallymark_store.fold.files.alert_files import AlertFiles
+from tallymark_store.fold.files.cell_files import SpilledFiles
+from tallymark_store.fold.files.wanted_groups import UnitLister
 from tallymark_store.fold.level_cells import keep_levels
-from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
+from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.dimensions import Dimensions
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.month_records import MonthRecords
-from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.fold.rules import (
-    BILLS,
     FIRST,
-    MONTH_RECORDS,
+    V12_PLANS_AND_BILLS,
+    V13_MONTH_RECORDS,
     BeginHistory,
     Change,
     DeleteMonths,
     LogRules,
 )
-from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
-from tallymark_store.fold.unit_files import SpilledFiles
-from tallymark_store.fold.wanted_units import UnitLister
 from tallymark_store.wal.errors import DamagedError
 from tallymark_store.wal.pages import PageCheck
 
@@ -157,7 +157,7 @@ class Fold:
     @property
     def adjustments(self) -> Adjustments:
         """The adjustments, in memory and in month records."""
-        has_records = self._rules.version >= MONTH_RECORDS
+        has_records = self._rules.version >= V13_MONTH_RECORDS
         return Adjustments(self.corrections, self.bills, self.month_records, has_records=has_records)
 
     @property
@@ -196,7 +196,7 @@ class Fold:
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
         version, self.rules = self.rules.version, self.rules.after(change, offset, append_ns)
-        if version < BILLS <= self.rules.version:  # earlier adjustments knew no joins
+        if version < V12_PLANS_AND_BILLS <= self.rules.version:  # earlier adjustments knew no joins
             for _, one in self.corrections.adjustments.values():
                 if one.settlement is None:
                     mark = Mark(max(one.change.start_ns, 0), TIME_END_NS, is_sealed=True)
@@ -245,7 +245,7 @@ class Fold:
         """Return an instant after which no line starts that a step of a correction changes."""
         slots = [self.schemas.slot_of_uid(uid) for uid in (step.uid, *step.uids)]
         is_carried = any(slot < 0 or carries_over(self.schemas.record(slot).schema) for slot in slots)
-        if step.times is None or is_carried or self._rules.version < MONTH_RECORDS:
+        if step.times is None or is_carried or self._rules.version < V13_MONTH_RECORDS:
             return TIME_END_NS
         return step.times[1]
 
@@ -349,7 +349,7 @@ class Fold:
         self.applied = base_offset + n
 
     def _mark_batch(self, batch: tuple[Bytes, Ints, Bytes | None], offset: int, append_ns: int) -> None:
-        has_ends = self._rules.version >= MONTH_RECORDS
+        has_ends = self._rules.version >= V13_MONTH_RECORDS
         mark_batch(self.bills.marks, self.schemas, self._loads, batch, offset, append_ns, has_ends=has_ends)
 
     def _check_units(self, check: PageCheck, want: Callable[..., int], *arguments: object) -> None:
@@ -363,7 +363,9 @@ class Fold:
             self.state.counters[Counters.EARLIEST] = TIME_END_NS
             return True
         return (
-            bool(self._loads) and not self._loads.isdisjoint(slots.tolist()) and self._rules.version >= BILLS
+            bool(self._loads)
+            and not self._loads.isdisjoint(slots.tolist())
+            and self._rules.version >= V12_PLANS_AND_BILLS
         )
 
     def apply_run(self, data: Bytes, columns: Ints, places: Ints, check: PageCheck | None = None) -> None:

@@ -14,9 +14,9 @@ import numpy as np
 from tallymark_core.layouts import Counters
 from tallymark_core.library import core
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.rules import LEVEL_CELLS, LogRules
+from tallymark_store.fold.rules import V13_LEVEL_CELLS, LogRules
 from tallymark_store.fold.spilled_copies import FoldCells, spilled_copies
-from tallymark_store.fold.state_arrays import Ints
+from tallymark_store.fold.tables.state_arrays import Ints
 
 LEVEL_START: Final = TIME_END_NS
 _CELLS_AT_ONCE: Final = 1 << 16
@@ -38,7 +38,7 @@ def keep_levels(fold: FoldCells, rules: LogRules) -> None:
     Raises DamagedError.
     """
     state = fold.state
-    state.counters[Counters.KEEPS_LEVELS] = rules.version >= LEVEL_CELLS
+    state.counters[Counters.KEEPS_LEVELS] = rules.version >= V13_LEVEL_CELLS
     slots = [slot for slot in range(fold.schemas.count) if has_levels(fold, slot)]
     if not slots or levels_until_ns(fold) or state.counters[Counters.CHANGES_FROM] == TIME_END_NS:
         return

@@ -19,8 +19,8 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from tallymark_protocol import limits
-from tallymark_store.fold.erased import NOBODY, Erased
-from tallymark_store.fold.month_files import BLOCK_BYTES, Block, MonthFile, digest_of_records
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
+from tallymark_store.fold.files.month_files import BLOCK_BYTES, Block, MonthFile, digest_of_records
 
 Entry = tuple[int, list[bytes]]  # an account and its records
 

@@ -12,12 +12,12 @@ import numpy as np
 from tallymark_core.layouts import Cell
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.horizons import Horizons
-from tallymark_store.fold import cell_months
-from tallymark_store.fold.bills import Bills
-from tallymark_store.fold.cells import FREE
-from tallymark_store.fold.corrections import Corrections
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.billing.bills import Bills
+from tallymark_store.fold.billing.corrections import Corrections
+from tallymark_store.fold.files import cell_months
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState
+from tallymark_store.fold.tables.cells import FREE
 
 
 def cutoffs_of(horizons: Horizons, schemas: SchemaTable) -> dict[int, tuple[int, int]]:

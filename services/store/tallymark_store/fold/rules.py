@@ -60,30 +60,34 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 
-HISTORIES: Final = 2  # the first version that knows histories
-NAMES: Final = 3  # the first version that knows the names of accounts
-FEATURES: Final = 4  # the first version that knows features
-PARTS: Final = 5  # the first version that knows parts of metrics
+V2_HISTORIES: Final = 2  # the first version that knows histories
+V3_ACCOUNT_NAMES: Final = 3  # the first version that knows the names of accounts
+V4_FEATURES: Final = 4  # the first version that knows features
+V5_METRIC_PARTS: Final = 5  # the first version that knows parts of metrics
 # The first version by which voided events give back, and grants that come once add to the default.
-GIVING_BACK: Final = 6
+V6_VOID_REFUNDS: Final = 6
 # The first version by which no grant gets back what an event hadn't used of it, as far as is known.
-EXACT_GIVING_BACK: Final = 7
-PRICES: Final = 8  # the first version that knows rates by a dimension
-PLANS: Final = 9  # the first version that knows books, billing days and retired thresholds
-CORRECTIONS: Final = 10  # the first version that knows corrections
-ERASURES: Final = 10  # the first version that knows erasures
-AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts over time
+V7_EXACT_REFUNDS: Final = 7
+V8_RATES_BY_DIMENSION: Final = 8  # the first version that knows rates by a dimension
+V9_MONTHLY_USAGE: Final = 9  # the first version that knows books, billing days and retired thresholds
+V10_CORRECTIONS: Final = 10  # the first version that knows corrections
+V10_ERASURES: Final = 10  # the first version that knows erasures
+V11_AMOUNTS_OVER_TIME: Final = 11  # the first version that knows minima, averages and amounts over time
 # The first version by which adjustments stand for amended events that a seal has refused.
-LATE_AMENDMENTS: Final = 11
-BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
-EXACT_CAPS: Final = 13  # the first version by which caps of different shapes never share a count
-TERMS: Final = 13  # the first version by which an allowance belongs to a paid term
-LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all changes of an amount
-AGES: Final = 13  # the first version whose replicas all take snapshots with files for each month
-MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
-RETENTION: Final = 13  # the first version that knows horizons
-UNCOUNTED_ENTRIES: Final = 13  # the first version by which the audit log's entries of grants are in no cell
-PACE_ALERTS: Final = 13  # the first version that knows alerts on the pace
+V11_LATE_AMENDMENTS: Final = 11
+V12_PLANS_AND_BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
+V13_EXACT_CAPS: Final = 13  # the first version by which caps of different shapes never share a count
+V13_TERMS: Final = 13  # the first version by which an allowance belongs to a paid term
+V13_LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all changes of an amount
+V13_FILES_BY_MONTH: Final = (
+    13  # the first version whose replicas all take snapshots with files for each month
+)
+V13_MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
+V13_RETENTION: Final = 13  # the first version that knows horizons
+V13_UNCOUNTED_ENTRIES: Final = (
+    13  # the first version by which the audit log's entries of grants are in no cell
+)
+V13_PACE_ALERTS: Final = 13  # the first version that knows alerts on the pace
 VERSION: Final = 13  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
@@ -91,10 +95,10 @@ NEVER: Final = 2**63 - 1  # an offset that no log reaches
 def version_for(record: FeatureRecord) -> int:
     """Return the first version by which a log may have a feature."""
     if record.plan is not None or record.feature.caps:
-        return BILLS
+        return V12_PLANS_AND_BILLS
     if record.books is not None:
-        return PLANS
-    return PRICES if record.feature.has_prices else FEATURES
+        return V9_MONTHLY_USAGE
+    return V8_RATES_BY_DIMENSION if record.feature.has_prices else V4_FEATURES
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, tag="version", forbid_unknown_fields=True):
@@ -201,14 +205,14 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             ordered_from=min(self.ordered_from, offset + 1),
             ordered_since=min(self.ordered_since, append_ns),
             bills_offset=offset
-            if FIRST.version < self.version < BILLS <= change.version
+            if FIRST.version < self.version < V12_PLANS_AND_BILLS <= change.version
             else self.bills_offset,
-            bills_ns=min(self.bills_ns, append_ns if change.version >= BILLS else NEVER),
-            terms_ns=(append_ns if self.version >= FEATURES else 0)
-            if self.version < TERMS <= change.version
+            bills_ns=min(self.bills_ns, append_ns if change.version >= V12_PLANS_AND_BILLS else NEVER),
+            terms_ns=(append_ns if self.version >= V4_FEATURES else 0)
+            if self.version < V13_TERMS <= change.version
             else self.terms_ns,
             uncounted_from=min(
-                self.uncounted_from, offset + 1 if change.version >= UNCOUNTED_ENTRIES else NEVER
+                self.uncounted_from, offset + 1 if change.version >= V13_UNCOUNTED_ENTRIES else NEVER
             ),
         )
 

@@ -13,31 +13,31 @@ from tallymark_core.layouts import Alert, Cell, Counters, Member
 from tallymark_protocol.definitions.metrics import shared_record
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.alert_files import AlertFile, AlertFiles
-from tallymark_store.fold.alert_positions import AlertPositions
-from tallymark_store.fold.alert_records import AlertRecords
-from tallymark_store.fold.bills import Bills
-from tallymark_store.fold.corrections import Corrections
-from tallymark_store.fold.dimensions import Dimensions
-from tallymark_store.fold.erased import NOBODY, Erased
-from tallymark_store.fold.file_headers import SpilledFileError
+from tallymark_store.fold.alerts.alert_positions import AlertPositions
+from tallymark_store.fold.alerts.alert_records import AlertRecords
+from tallymark_store.fold.billing.bills import Bills
+from tallymark_store.fold.billing.corrections import Corrections
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
+from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles
+from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles
+from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.fold import Fold, FoldContent
-from tallymark_store.fold.growing_arrays import StoredTable
+from tallymark_store.fold.metrics.dimensions import Dimensions
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.rules import (
-    AMOUNTS,
-    CORRECTIONS,
-    EXACT_CAPS,
-    FEATURES,
     FIRST,
-    NAMES,
-    PARTS,
+    V3_ACCOUNT_NAMES,
+    V4_FEATURES,
+    V5_METRIC_PARTS,
+    V10_CORRECTIONS,
+    V11_AMOUNTS_OVER_TIME,
+    V13_EXACT_CAPS,
     LogRules,
     decode_rules,
     encode_rules,
 )
-from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import NO_FLOORS, FoldState, SavedTables
-from tallymark_store.fold.unit_files import SpilledFile, SpilledFiles
+from tallymark_store.fold.tables.growing_arrays import StoredTable
 
 Ints = npt.NDArray[np.int64]
 
@@ -46,7 +46,14 @@ SPILLED_VERSION = 2  # of a snapshot that needs files besides
 RULES_VERSIONS = 2  # added to either if the log has RULES records, so that older releases refuse it
 # Added to that for each of these versions of the log's rules that it follows, for the same reason.
 LATER_VERSIONS = 2
-_LATER = (NAMES, FEATURES, PARTS, CORRECTIONS, AMOUNTS, EXACT_CAPS)
+_LATER = (
+    V3_ACCOUNT_NAMES,
+    V4_FEATURES,
+    V5_METRIC_PARTS,
+    V10_CORRECTIONS,
+    V11_AMOUNTS_OVER_TIME,
+    V13_EXACT_CAPS,
+)
 
 
 def _versions_of(rules: LogRules) -> int:

@@ -12,13 +12,13 @@ from tallymark_core.layouts import Cell, Counters, Member
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_runtime.disk import mappings
-from tallymark_store.fold import units
-from tallymark_store.fold.cell_months import UNSORTED
-from tallymark_store.fold.dimensions import Dimensions
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.files import cell_groups
+from tallymark_store.fold.files.cell_files import UNIT_RECORDS_MAX
+from tallymark_store.fold.files.cell_months import UNSORTED
+from tallymark_store.fold.metrics.dimensions import Dimensions
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState
-from tallymark_store.fold.state_arrays import StateArrays
-from tallymark_store.fold.unit_files import UNIT_RECORDS_MAX
+from tallymark_store.fold.tables.state_arrays import StateArrays
 
 ALL = -1  # in place of a kind
 _COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # records of files that a scan copies at once
@@ -79,7 +79,7 @@ def _copy_state(fold: FoldCells, cells: int) -> StateArrays:
     rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(
         cells=np.zeros((cells, Cell.WORDS), dtype=np.int64),
-        members=np.empty((units.MEMBERS_A_RECORD * cells, Member.WORDS), dtype=np.int64),
+        members=np.empty((cell_groups.MEMBERS_A_RECORD * cells, Member.WORDS), dtype=np.int64),
         rows=rows,
         counters=np.zeros(Counters.WORDS, dtype=np.int64),
     )

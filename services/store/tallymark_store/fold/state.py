@@ -17,14 +17,14 @@ from tallymark_core.layouts import Alert, Cell, Counters, Floors, Member
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_store.fold import units
-from tallymark_store.fold.cells import CELL_BYTES
-from tallymark_store.fold.freed_rows import link_freed_rows
-from tallymark_store.fold.growing_arrays import Arena, StoredTable, transient_rows
-from tallymark_store.fold.hash_index import Index
-from tallymark_store.fold.state_arrays import StateArrays
-from tallymark_store.fold.uniques import MEMBER_BYTES
-from tallymark_store.fold.unit_files import SpilledFile, SpilledFiles
+from tallymark_store.fold.files import cell_groups
+from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles
+from tallymark_store.fold.tables.cells import CELL_BYTES
+from tallymark_store.fold.tables.freed_rows import link_freed_rows
+from tallymark_store.fold.tables.growing_arrays import Arena, StoredTable, transient_rows
+from tallymark_store.fold.tables.hash_index import Index
+from tallymark_store.fold.tables.state_arrays import StateArrays
+from tallymark_store.fold.tables.uniques import MEMBER_BYTES
 
 Ints = npt.NDArray[np.int64]
 
@@ -185,7 +185,7 @@ class FoldState:
             raise self.spilled.damaged(number)
         has_moved = self.cells.ensure(self.cell_rows + length)
         has_moved |= self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLD_POSITIONS_MAX)
-        has_moved |= self.members.ensure(self.member_rows + units.MEMBERS_A_RECORD * length)
+        has_moved |= self.members.ensure(self.member_rows + cell_groups.MEMBERS_A_RECORD * length)
         if has_moved:
             self.arrays = self._arrays()
         done = 0

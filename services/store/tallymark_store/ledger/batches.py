@@ -10,7 +10,7 @@ from tallymark_protocol.chunks.layout import CHUNK_ENTRY
 from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS
 from tallymark_protocol.chunks.single_events import read_event
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK
+from tallymark_store.fold.rules import V6_VOID_REFUNDS, V7_EXACT_REFUNDS
 from tallymark_store.ledger import draws, grant_changes, settlements, voids
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.postings import PRODUCER
@@ -38,7 +38,7 @@ def take_batch(
         producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
         if producer == PRODUCER:
             ledger.postings.note_posted(base_offset, sequence)
-    gives_back, is_exact = version >= GIVING_BACK, version >= EXACT_GIVING_BACK
+    gives_back, is_exact = version >= V6_VOID_REFUNDS, version >= V7_EXACT_REFUNDS
     has_voids &= gives_back
     if not has_draws and not has_grants and not has_voids:
         return

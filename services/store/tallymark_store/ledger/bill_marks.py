@@ -8,10 +8,10 @@ from tallymark_protocol.messages import Mark
 from tallymark_protocol.periods.bill_periods import month_bounds
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.bill_marks import Marks
-from tallymark_store.fold.frozen_plan_lines import freeze
+from tallymark_store.fold.billing.frozen_plan_lines import freeze
+from tallymark_store.fold.billing.review_flags import Marks
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.fold.rules import TERMS
+from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.ended_months import MONTH_NS_MAX
 from tallymark_store.ledger.records import (
     AccountRecount,
@@ -27,7 +27,7 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     marks = fold.bills.marks
     if (billing := billing_in(change)) is not None and billing.from_ns < marks.until_ns:
         marks.mark(billing.account, Mark(billing.from_ns, TIME_END_NS), offset)
-    if isinstance(change, SubscriptionChanges) and fold.rules.version >= TERMS:
+    if isinstance(change, SubscriptionChanges) and fold.rules.version >= V13_TERMS:
         _mark_subscriptions(fold, change, offset)
     if not isinstance(change, Recount):
         return
@@ -40,11 +40,13 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             changed_ns = min(
                 (time_ns for time_ns, _ in (*recount.postings, *recount.withheld)), default=TIME_END_NS
             )
-            if not recount.is_final and fold.rules.version >= TERMS:  # its postings wait for the measurement
+            if (
+                not recount.is_final and fold.rules.version >= V13_TERMS
+            ):  # its postings wait for the measurement
                 changed_ns = max(months[0].start_ns, 0)
             mark = Mark(max(months[0].start_ns, 0), changed_ns, is_sealed)
             marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
-        if marks.until_ns and fold.rules.version >= TERMS:
+        if marks.until_ns and fold.rules.version >= V13_TERMS:
             _mark_new_grants(marks, recount, offset)
             # Usage that has moved within a month changes no month, but may change what the month carries
             # over.

@@ -18,7 +18,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.model import Allowance, Cap
-from tallymark_store.fold.correction_steps import Capped, Step, unpacked
+from tallymark_store.fold.billing.correction_steps import Capped, Step, unpacked
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.caps.counter import OF_LOAD, ChangedUse
 from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, HeldCap, ReplacedPhases, caps_of

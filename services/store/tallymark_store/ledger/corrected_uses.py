@@ -20,7 +20,7 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.correction_steps import Charges, Ints, Step, Use, unpacked
+from tallymark_store.fold.billing.correction_steps import Charges, Ints, Step, Use, unpacked
 from tallymark_store.ledger.given_back import Cost, Voided, is_forgotten
 from tallymark_store.ledger.tables import number_of
 

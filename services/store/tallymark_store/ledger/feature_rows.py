@@ -12,8 +12,8 @@ from tallymark_core.layouts import Feature
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.cells import signed
 from tallymark_store.fold.rules import NEVER
+from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.versions import Versions
 from tallymark_store.ledger.windows import NOTHING, DefaultAllowance, GrantWindows

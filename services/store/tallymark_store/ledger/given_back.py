@@ -28,7 +28,7 @@ from tallymark_protocol.definitions.voids import (
 )
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.cell_stats import aggregation
+from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.draw_tables import event_cost
 from tallymark_store.ledger.tables import Rows, Tables, number_of

@@ -12,8 +12,8 @@ from tallymark_protocol.definitions.metrics import MetricRecord, Part
 from tallymark_protocol.periods.account_months import AccountMonths
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.fold.parts import for_account
+from tallymark_store.fold.metrics.parts import for_account
+from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.draw_tables import Drawing, SlotDraws
 from tallymark_store.ledger.versions import Versions

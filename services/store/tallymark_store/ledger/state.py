@@ -14,10 +14,10 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.billings import Billings
-from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.fold.correction_steps import Charges, Step
-from tallymark_store.fold.rules import BILLS, EXACT_CAPS, NEVER, VERSION, LogRules
+from tallymark_store.fold.billing.correction_steps import Charges, Step
+from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.reads.cell_stats import aggregation
+from tallymark_store.fold.rules import NEVER, V12_PLANS_AND_BILLS, V13_EXACT_CAPS, VERSION, LogRules
 from tallymark_store.ledger import batches, billing_records, draws, subscription_records, voids
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.balances import PRESENT, Balance, Standing, balances_of, renewal_of, standing_of
@@ -127,7 +127,7 @@ class Ledger:
     def put_feature(self, record: FeatureRecord, offset: int, append_ns: int, version: int) -> None:
         """Take the FEATURE record at an offset; `version` is that of the log's rules there."""
         is_new = self.place_of(record.uid) < 0
-        if version >= BILLS:
+        if version >= V12_PLANS_AND_BILLS:
             self.feature_times[offset] = append_ns
             if is_new and record.books is not None:
                 self.beginnings[record.uid] = Beginning(offset, append_ns, has_opening=False)
@@ -149,8 +149,8 @@ class Ledger:
             self.terms_ns = rules.terms_ns
             if self.features:
                 self._use_features()
-        if self._has_exact_caps != (rules.version >= EXACT_CAPS):
-            self._has_exact_caps = rules.version >= EXACT_CAPS
+        if self._has_exact_caps != (rules.version >= V13_EXACT_CAPS):
+            self._has_exact_caps = rules.version >= V13_EXACT_CAPS
             self._use_caps()
 
     def take_rules(self, offset: int, append_ns: int, version: int) -> None:
@@ -165,7 +165,7 @@ class Ledger:
             for place, record in enumerate(self.features)
             if record.books is not None and not record.deleted and record.uid not in self.beginnings
         ]
-        if version < BILLS or not places:
+        if version < V12_PLANS_AND_BILLS or not places:
             return
         self.openings = self.openings.plus(self.tables, places)
         months = self.tables.months

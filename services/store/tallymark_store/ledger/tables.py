@@ -18,8 +18,8 @@ from tallymark_core.library import Structure, core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.growing_arrays import Arena
-from tallymark_store.fold.hash_index import Index
+from tallymark_store.fold.tables.growing_arrays import Arena
+from tallymark_store.fold.tables.hash_index import Index
 from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.tranches import Tranches
 

@@ -11,8 +11,8 @@ from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
+from tallymark_store.fold.billing.correction_steps import Charged, Charges, Step, unpacked
+from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger import draws
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.cap_corrections import changes_in, correct_counts

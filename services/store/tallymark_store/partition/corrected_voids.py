@@ -14,7 +14,7 @@ from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, read_event
 from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.errors import Reason
-from tallymark_store.fold.corrections import are_among
+from tallymark_store.fold.billing.corrections import are_among
 from tallymark_store.partition.prepared import Bytes, Ints
 
 if TYPE_CHECKING:

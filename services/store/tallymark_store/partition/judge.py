@@ -47,7 +47,7 @@ from tallymark_protocol.chunks.single_events import metric_numbers, sent_times
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.rules.audit import AUDIT_CODE
-from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
+from tallymark_store.fold.metrics.schemas import PayloadMetrics, SchemaArrays
 from tallymark_store.partition import inherited_chunks, late_events, repeats, sealed_changes, together
 from tallymark_store.partition.corrected_voids import refuse_corrected
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries

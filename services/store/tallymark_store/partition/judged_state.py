@@ -17,9 +17,15 @@ from tallymark_protocol.definitions.features import FeatureRecord, decode_featur
 from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import Reason, RemoteProtocolError
 from tallymark_store.fold import Fold, SchemaTable, rules
-from tallymark_store.fold.correction_steps import Charges, CorrectionChange, Step, decode_correction, unpacked
+from tallymark_store.fold.billing.correction_steps import (
+    Charges,
+    CorrectionChange,
+    Step,
+    decode_correction,
+    unpacked,
+)
 from tallymark_store.fold.digests import rules_digest_of
-from tallymark_store.fold.erased import NOBODY
+from tallymark_store.fold.erased_accounts import NOBODY
 from tallymark_store.ledger import Ledger, ledger_digest
 from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
 from tallymark_store.partition import judge

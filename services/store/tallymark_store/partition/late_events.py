@@ -42,7 +42,7 @@ from tallymark_protocol.chunks.single_events import (
 from tallymark_protocol.definitions.senders import IMPERSONAL_KEYS
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.erased import Erased
+from tallymark_store.fold.erased_accounts import Erased
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Mask = npt.NDArray[np.bool_]

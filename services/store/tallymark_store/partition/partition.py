@@ -20,9 +20,9 @@ from tallymark_protocol.chunks.payload import C_EVENTS, OK, explain, place_paylo
 from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import Reason, RemoteProtocolError, WireError
 from tallymark_store.fold import Fold, erased_values, rules
-from tallymark_store.fold.correction_steps import CorrectionChange, decode_correction
+from tallymark_store.fold.alerts.reached_totals import ReachedTotals, decode_reached
+from tallymark_store.fold.billing.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.reached_totals import ReachedTotals, decode_reached
 from tallymark_store.ledger.bill_marks import mark_ledger_change
 from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
 from tallymark_store.partition import record_runs

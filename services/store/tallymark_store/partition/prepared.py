@@ -13,8 +13,8 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended
-from tallymark_store.fold.correction_steps import CorrectionChange
-from tallymark_store.fold.reached_totals import ReachedTotals
+from tallymark_store.fold.alerts.reached_totals import ReachedTotals
+from tallymark_store.fold.billing.correction_steps import CorrectionChange
 from tallymark_store.fold.rules import Change
 from tallymark_store.ledger.records import LedgerChange
 from tallymark_store.partition.account_names import NamesChange

@@ -21,8 +21,8 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, COLUMNS, OK
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
-from tallymark_store.fold.billings import Billings
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Mask = npt.NDArray[np.bool_]

@@ -14,9 +14,9 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.messages import StoreTotals, TotalsResult
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import day_rows, month_stats, period_stats
+from tallymark_store.fold.metrics.schemas import DAY_NS, SlotPart
+from tallymark_store.fold.reads.account_totals import day_rows, month_stats, period_stats
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.fold.schemas import DAY_NS, SlotPart
 from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
 from tallymark_store.queries.deleted_months import check_plan, periods_kept_ns, plan_error
 from tallymark_store.queries.questions import Question, Questions, filters_of_part

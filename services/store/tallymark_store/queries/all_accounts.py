@@ -23,12 +23,12 @@ from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
-from tallymark_store.fold.day_cells import NO_SELECTION, everywhere, period_cells, scan_days
-from tallymark_store.fold.dimensions import C_CODES, C_SLOT
-from tallymark_store.fold.rankings import top_period
-from tallymark_store.fold.schemas import SlotPart
+from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT
+from tallymark_store.fold.metrics.schemas import SlotPart
+from tallymark_store.fold.reads.day_cells import NO_SELECTION, everywhere, period_cells, scan_days
+from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.spilled_copies import spilled_copies
-from tallymark_store.fold.state_arrays import StateArrays
+from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.queries.account_rows import is_behind, joined, listed, ranked, summed, without
 from tallymark_store.queries.deleted_months import check_plan
 from tallymark_store.queries.questions import Question, filters_of_part

@@ -49,12 +49,12 @@ from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import period_stats
-from tallymark_store.fold.alert_records import AlertChoice
-from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.fold.corrections import wanted_out
+from tallymark_store.fold.alerts.alert_records import AlertChoice
+from tallymark_store.fold.billing.corrections import wanted_out
 from tallymark_store.fold.level_cells import LEVEL_START
-from tallymark_store.fold.schemas import SlotPart
+from tallymark_store.fold.metrics.schemas import SlotPart
+from tallymark_store.fold.reads.account_totals import period_stats
+from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
 from tallymark_store.queries.counted_accounts import CountedAccountsRead, Member

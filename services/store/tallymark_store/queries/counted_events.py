@@ -8,9 +8,9 @@ import numpy as np
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import EventRecord
-from tallymark_store.fold.corrections import Corrections, are_among
-from tallymark_store.fold.parts import counts_at
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.billing.corrections import Corrections, are_among
+from tallymark_store.fold.metrics.parts import counts_at
+from tallymark_store.fold.metrics.schemas import SchemaTable
 
 
 class CountedEvents:

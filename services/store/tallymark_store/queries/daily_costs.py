@@ -17,8 +17,8 @@ from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.fold import Fold, SchemaTable
-from tallymark_store.fold.account_totals import Ints, merged_days
-from tallymark_store.fold.wanted_units import WantedUnits, units_between
+from tallymark_store.fold.files.wanted_groups import WantedUnits, units_between
+from tallymark_store.fold.reads.account_totals import Ints, merged_days
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.versions import OWN, Rate, UsageSlot
 

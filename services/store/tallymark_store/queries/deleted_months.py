@@ -16,7 +16,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import BucketPlan
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_store.fold import Fold
-from tallymark_store.fold.late_events import earliest_of_load
+from tallymark_store.fold.billing.late_events import earliest_of_load
 
 IntArray = npt.NDArray[np.int64]
 

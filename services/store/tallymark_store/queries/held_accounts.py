@@ -23,9 +23,9 @@ from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, To
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
-from tallymark_store.fold.dimensions import C_CODES
+from tallymark_store.fold.files.cell_groups import combos_of
 from tallymark_store.fold.level_cells import LEVEL_START, all_levels
-from tallymark_store.fold.units import combos_of
+from tallymark_store.fold.metrics.dimensions import C_CODES
 from tallymark_store.queries.account_rows import IntArray, is_behind, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
 from tallymark_store.queries.held_amounts import GroupTotals, Member, stats_of_total

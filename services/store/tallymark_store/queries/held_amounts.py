@@ -41,7 +41,8 @@ from tallymark_protocol.periods.timelines import (
 )
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import (
+from tallymark_store.fold.level_cells import LEVEL_START, has_levels, levels_until_ns
+from tallymark_store.fold.reads.account_totals import (
     day_rows,
     level_of,
     month_stats,
@@ -49,8 +50,7 @@ from tallymark_store.fold.account_totals import (
     period_stats,
     running_amount,
 )
-from tallymark_store.fold.cell_stats import ChangeStats
-from tallymark_store.fold.level_cells import LEVEL_START, has_levels, levels_until_ns
+from tallymark_store.fold.reads.cell_stats import ChangeStats
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.questions import Question, Questions, check_buckets, filters_of_part
 from tallymark_store.queries.row_order import in_order

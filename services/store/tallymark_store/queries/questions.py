@@ -17,7 +17,7 @@ from tallymark_protocol.messages import Filter, StoreTotals
 from tallymark_protocol.model import AggType
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.schemas import SchemaTable, SlotPart
+from tallymark_store.fold.metrics.schemas import SchemaTable, SlotPart
 from tallymark_store.queries.scan import bucket_plan as p
 from tallymark_store.queries.scan.archived_rows import Archived, is_covered, usable
 from tallymark_store.queries.scan.raw_totals import offsets_in_log

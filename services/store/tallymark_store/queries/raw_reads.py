@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tallymark_store.fold import Fold
-from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.queries.questions import Questions
 from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.event_pages import EventsScan

@@ -17,9 +17,9 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import GroupValue, Row, Stats
-from tallymark_store.fold.cell_stats import ChangeStats, stats_of
-from tallymark_store.fold.event_order import is_later
+from tallymark_store.fold.reads.cell_stats import ChangeStats, stats_of
 from tallymark_store.fold.rules import LogRules
+from tallymark_store.fold.tables.event_order import is_later
 from tallymark_store.queries.row_order import in_order
 from tallymark_store.queries.scan.raw_totals import RUN_EVENTS, IntArray, too_many_rows
 from tallymark_store.queries.scan.scanned_metric import DimensionTables, GroupKey

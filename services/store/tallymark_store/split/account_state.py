@@ -12,8 +12,8 @@ import numpy as np
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_store.checkpoints.container import Section
 from tallymark_store.fold import Fold
-from tallymark_store.fold.correction_steps import SealedValue
-from tallymark_store.fold.corrections import Correction, Corrections
+from tallymark_store.fold.billing.correction_steps import SealedValue
+from tallymark_store.fold.billing.corrections import Correction, Corrections
 from tallymark_store.ledger.caps.counts import kept, loaded, stored
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes

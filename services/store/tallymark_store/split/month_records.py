@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.month_writer import MonthFileWriter, write_months
 from tallymark_store.fold import Fold
-from tallymark_store.fold.month_files import MonthFile
+from tallymark_store.fold.files.month_files import MonthFile
 from tallymark_store.split.successors import Successors
 
 

@@ -37,7 +37,7 @@ from tallymark_store.checkpoints.log_recycler import recycle_floor, trim_log
 from tallymark_store.checkpoints.spilled_files import write_alerts
 from tallymark_store.engine.histories import new_name
 from tallymark_store.engine.logged_runs import replay
-from tallymark_store.fold.alert_positions import AlertPositions
+from tallymark_store.fold.alerts.alert_positions import AlertPositions
 from tallymark_store.fold.rules import Predecessor, encode_rules
 from tallymark_store.fold.snapshots import meta_of, snapshot_of
 from tallymark_store.partition.dedup import write_id_file

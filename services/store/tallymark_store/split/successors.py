@@ -15,7 +15,7 @@ import numpy.typing as npt
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.disk import Disk
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold.mix64 import mixed
+from tallymark_store.fold.tables.mix64 import mixed
 from tallymark_store.partition.prepared import Ints
 
 Mask = npt.NDArray[np.bool_]

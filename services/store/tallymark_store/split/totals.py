@@ -24,14 +24,15 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.fold import Fold, units
-from tallymark_store.fold.cell_months import KEY_COUNT, keys_of_records
-from tallymark_store.fold.cells import FREE, NO_COMBO, PERIOD
-from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
-from tallymark_store.fold.erased import NOBODY
+from tallymark_store.fold import Fold
+from tallymark_store.fold.erased_accounts import NOBODY
 from tallymark_store.fold.erased_values import REPLACED, combos_of_others, without_erased_values
-from tallymark_store.fold.freed_rows import close_threshold_gaps
-from tallymark_store.fold.unit_files import merged_records
+from tallymark_store.fold.files import cell_groups
+from tallymark_store.fold.files.cell_files import merged_records
+from tallymark_store.fold.files.cell_months import KEY_COUNT, keys_of_records
+from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, Dimensions
+from tallymark_store.fold.tables.cells import FREE, NO_COMBO, PERIOD
+from tallymark_store.fold.tables.freed_rows import close_threshold_gaps
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.split.successors import Successors
 
@@ -108,10 +109,10 @@ class TotalsSplit:
     def _write_files(self, place: int, bins: RecordBins, months: list[int]) -> _Filed:
         combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
         for records in itertools.chain.from_iterable(map(bins.pieces, months)):
-            kinds = units.combos_of(records)
-            combos = sorted_distinct(combos, kinds[units.has_combo(kinds)])
+            kinds = cell_groups.combos_of(records)
+            combos = sorted_distinct(combos, kinds[cell_groups.has_combo(kinds)])
             of_others = sorted_distinct(of_others, combos_of_others(records, self._erased))
-            more_cells, more_members = units.counts_of(records)
+            more_cells, more_members = cell_groups.counts_of(records)
             cells, members = cells + more_cells, members + more_members
         names = [checkpoint.cells_name(0, month % KEY_COUNT) for month in months]
         for name, month in zip(names, months, strict=True):
@@ -139,8 +140,10 @@ class TotalsSplit:
             own_members[:, Member.OWNER] = owners & ~_LOW | new_rows[owners & _LOW]
             _relink_days(own, new_rows)
             threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
-            kinds = units.combos_of(own)
-            combos = np.concatenate((filed.combos, np.setdiff1d(kinds[units.has_combo(kinds)], filed.combos)))
+            kinds = cell_groups.combos_of(own)
+            combos = np.concatenate(
+                (filed.combos, np.setdiff1d(kinds[cell_groups.has_combo(kinds)], filed.combos))
+            )
             dimensions = _dimensions_of(snapshot, combos, is_heir=number == fold.partition)
             if fold.erased.end:
                 kept = sorted_distinct(filed.combos_of_others, combos_of_others(own, fold.erased))
@@ -170,8 +173,8 @@ def _hidden_in_files(fold: Fold) -> Ints:
 
 def _with_combos(cells: Ints, combos: Ints) -> Ints:
     """Give cells the new numbers of their combinations; `combos` are the old numbers in the new order."""
-    old = units.combos_of(cells)
-    rows = np.flatnonzero(units.has_combo(old))
+    old = cell_groups.combos_of(cells)
+    rows = np.flatnonzero(cell_groups.has_combo(old))
     order = np.argsort(combos)
     new = 1 + order[np.searchsorted(combos, old[rows], sorter=order)]
     cells[rows, Cell.KEY] = cells[rows, Cell.KEY] & _LOW | new << 32
@@ -181,7 +184,7 @@ def _with_combos(cells: Ints, combos: Ints) -> Ints:
 def _relink_days(cells: Ints, new_rows: Ints) -> None:
     """Have the chains of day cells name the new rows."""
     links = cells[:, Cell.LINKS]
-    linked = np.flatnonzero((units.combos_of(cells) != PERIOD) & (links & _LOW != 0))
+    linked = np.flatnonzero((cell_groups.combos_of(cells) != PERIOD) & (links & _LOW != 0))
     links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
 
 

@@ -28,7 +28,7 @@ from tallymark_store.archive.parquet_files import checksum, open_file
 from tallymark_store.archive.redaction import Blanking
 from tallymark_store.archive.retention import old_rows
 from tallymark_store.archive.slices import RUN_EVENTS, plan_slice
-from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import RecordSource

@@ -9,9 +9,9 @@ import numpy as np
 
 from tallymark_core.layouts import Cell, DimensionValue
 from tallymark_store.fold import Fold
-from tallymark_store.fold import cells as c
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.dimensions import C_CODES, VALUES, WIDTH
+from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, WIDTH
+from tallymark_store.fold.tables import cells as c
 from tallymark_store.partition.partition import Partition
 from tallymark_store.verify.findings import Report
 from tallymark_store.verify.recount import Difference, all_cells, compare, is_share, running_totals

@@ -12,9 +12,9 @@ from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.loader import restore
-from tallymark_store.fold.alert_files import AlertFile
-from tallymark_store.fold.month_files import MonthFile
-from tallymark_store.fold.unit_files import SpilledFile
+from tallymark_store.fold.files.alert_files import AlertFile
+from tallymark_store.fold.files.cell_files import SpilledFile
+from tallymark_store.fold.files.month_files import MonthFile
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.record_source import WalSource

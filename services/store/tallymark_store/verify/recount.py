@@ -24,16 +24,16 @@ from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.model import AggType
 from tallymark_protocol.rules.audit import AUDIT_CODE, UNCOUNTED
 from tallymark_store.fold import Fold
-from tallymark_store.fold import cells as c
-from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cell_stats import moment_of
-from tallymark_store.fold.corrections import NO_OFFSETS, are_among
-from tallymark_store.fold.erased import Erased
+from tallymark_store.fold.billing.corrections import NO_OFFSETS, are_among
+from tallymark_store.fold.erased_accounts import Erased
 from tallymark_store.fold.level_cells import LEVEL_START
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.metrics.schemas import K_FIXED, K_LIFETIME, SchemaTable
+from tallymark_store.fold.reads.cell_stats import moment_of
 from tallymark_store.fold.retention import cutoffs_of
 from tallymark_store.fold.rules import FIRST, LogRules
-from tallymark_store.fold.schemas import K_FIXED, K_LIFETIME, SchemaTable
 from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.fold.tables import cells as c
 from tallymark_store.queries.scan.archived_files import Dropped
 
 Ints = npt.NDArray[np.int64]

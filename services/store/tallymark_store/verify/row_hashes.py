@@ -11,7 +11,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from tallymark_core.library import core
-from tallymark_store.fold.mix64 import mixed
+from tallymark_store.fold.tables.mix64 import mixed
 
 Words = npt.NDArray[np.uint64]
 

@@ -14,7 +14,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spiller import Spilling
-from tallymark_store.fold.cold_units import all_that_is_over
+from tallymark_store.fold.cold_groups import all_that_is_over
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 

@@ -28,7 +28,7 @@ from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.retention import Rule, coarse, cutoff_ns, is_due, sweep
-from tallymark_store.fold.schemas import DAY_NS
+from tallymark_store.fold.metrics.schemas import DAY_NS
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.archived_files import Dropped
 from tallymark_store.queries.scan.archived_rows import check_not_dropped

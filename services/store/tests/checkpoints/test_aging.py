@@ -20,15 +20,16 @@ from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, checkpointer, spill_writer, spiller
 from tallymark_store.checkpoints.spilled_files import settling, write_cells
 from tallymark_store.engine.alert_tail import _news
-from tallymark_store.fold import Fold, cell_months, cold_units
-from tallymark_store.fold.account_totals import day_rows, period_stats
-from tallymark_store.fold.billings import OWN_MONTH
+from tallymark_store.fold import Fold, cold_groups
 from tallymark_store.fold.cell_floors import drop_cells
-from tallymark_store.fold.cell_months import Ages
-from tallymark_store.fold.day_cells import everywhere
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.files import cell_months
+from tallymark_store.fold.files.cell_files import Piece
+from tallymark_store.fold.files.cell_months import Ages
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.reads.account_totals import day_rows, period_stats
+from tallymark_store.fold.reads.day_cells import everywhere
 from tallymark_store.fold.snapshots import snapshot_of
-from tallymark_store.fold.unit_files import Piece
 from tallymark_store.partition.folder import folder
 from tallymark_store.replicas import loans
 from tallymark_store.wal import DamagedError
@@ -97,13 +98,13 @@ class Years(SpilledDriver):
     def spill_unsorted(self) -> None:
         """Move all cells to one file, as earlier releases did."""
         fold = self.fold
-        *_, sizes = cold_units.set_sizes(fold)
-        piece = Piece(cold_units.coldest(fold, 1.0, 0), fold.state.cell_rows, 1)
-        cold_units.collect(fold, piece, 0, fold.state.cell_rows, sizes)
-        list(cold_units.collect_sets(fold, piece))
+        *_, sizes = cold_groups.set_sizes(fold)
+        piece = Piece(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows, 1)
+        cold_groups.collect(fold, piece, 0, fold.state.cell_rows, sizes)
+        list(cold_groups.collect_sets(fold, piece))
         what = piece.sorted_records(), piece.record_count, piece.unit_count
         fold.state.add_file(write_cells(self.checkpoints(0), checkpoint.cells_name(0, self.sent), 0, *what))
-        cold_units.evict(fold, piece, 0, piece.unit_count)
+        cold_groups.evict(fold, piece, 0, piece.unit_count)
 
     def starts_in_memory(self, slot: int, *, of_periods: bool) -> set[int]:
         cells = snapshot_of(self.fold)["cells"]
@@ -358,7 +359,9 @@ def test_replicas_delete_the_same_alert_records(kept_month: int) -> None:
 
 @pytest.fixture
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    """Return three stores without a memory limit, whose checkpoints list the files of an event's ended month."""
+    """Return three stores without a memory limit, whose checkpoints list the files of an event's ended
+    month.
+    """
     monkeypatch.setattr(spiller, "POLL_S", 0.01)
     monkeypatch.setattr(checkpointer, "POLL_S", 0.01)
     cluster = Cluster(lease_ttl_s=1.5, ages=Ages(interval_ns=10**7))

@@ -14,8 +14,9 @@ from tallymark_runtime.disk import DiskError, MemoryDisk
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.spilled_files import open_month_file
-from tallymark_store.fold import Fold, month_files
-from tallymark_store.fold.month_files import MonthFileDamagedError
+from tallymark_store.fold import Fold
+from tallymark_store.fold.files import month_files
+from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 from tallymark_store.split.month_records import MonthsSplit
 from tallymark_store.split.successors import Successors

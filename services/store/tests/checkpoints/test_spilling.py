@@ -30,9 +30,9 @@ from tallymark_store.checkpoints import checkpointer as checkpointer_module
 from tallymark_store.checkpoints import spiller as spilling_module
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.integrity import UnsoundError, check_files, damage_in_use
-from tallymark_store.fold import cold_units
+from tallymark_store.fold import cold_groups
+from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.fold.spilled_copies import spilled_copies
-from tallymark_store.fold.units import BLOCK_BYTES
 from tallymark_store.memory_budget import cells_of
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
@@ -422,8 +422,8 @@ def test_a_set_that_cannot_spill_is_not_tried_again_and_again(monkeypatch: pytes
     fold = driver.partitions[0].fold
     spilling = driver.spilling(fold.state.set_bytes() // 2)
     tried = []
-    coldest = cold_units.coldest
-    monkeypatch.setattr(cold_units, "coldest", lambda *args: tried.append(args) or coldest(*args))
+    coldest = cold_groups.coldest
+    monkeypatch.setattr(cold_groups, "coldest", lambda *args: tried.append(args) or coldest(*args))
     monkeypatch.setattr(spilling_module, "WAITS_MAX", 3)
     for _ in range(6):
         asyncio.run(spilling.relieve())

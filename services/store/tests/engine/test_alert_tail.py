@@ -17,8 +17,8 @@ from tallymark_protocol.messages import StoreTail, TailResult
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, PeriodType
 from tallymark_store.engine import fold_scheduler
 from tallymark_store.engine.alert_tail import WAITING_MAX, Tail, share_out
-from tallymark_store.fold.alert_files import AlertFiles
-from tallymark_store.fold.alert_positions import POSITIONS_PER_S, AlertPositions
+from tallymark_store.fold.alerts.alert_positions import POSITIONS_PER_S, AlertPositions
+from tallymark_store.fold.files.alert_files import AlertFiles
 from tallymark_store.partition.account_names import AccountNames
 
 from ..cluster_driver import Cluster
@@ -113,7 +113,9 @@ async def test_existing_records_are_answered_at_once() -> None:
 
 
 async def test_records_behind_a_restore_are_answered_from_their_own_start_on() -> None:
-    """One answer has records of one history; the next answer names the position at which the records go on."""
+    """One answer has records of one history; the next answer names the position at which the records go
+    on.
+    """
     world = World(p0=5)
     world.led[0].positions.begin(7, 99 * 10**9, 5)
     base = 99 * POSITIONS_PER_S
@@ -372,7 +374,9 @@ def ask(cluster: Cluster, name: str, position: int, wait_ms: int = LONG_MS) -> a
 async def test_the_fold_does_not_delay_a_waiting_call(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Records are folded together some time after their commit, but at once if a call waits for their alerts."""
+    """Records are folded together some time after their commit, but at once if a call waits for their
+    alerts.
+    """
     monkeypatch.setattr(fold_scheduler, "FOLD_DELAY_S", 3_600.0)
     leader = await cluster.wait_leader()
     call = ask(cluster, leader, 0)

@@ -17,13 +17,13 @@ from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema
 from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
 from tallymark_store.checkpoints import spiller
 from tallymark_store.fold import Fold, erased_values
-from tallymark_store.fold.account_totals import day_rows, period_stats
-from tallymark_store.fold.alert_files import AlertFile
-from tallymark_store.fold.cell_months import Ages
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.files.alert_files import AlertFile
+from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS
+from tallymark_store.fold.files.cell_months import Ages
+from tallymark_store.fold.files.wanted_groups import WantedUnits
+from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.snapshots import snapshot_of
-from tallymark_store.fold.units import BLOCK_BYTES, BLOCK_RECORDS
-from tallymark_store.fold.wanted_units import WantedUnits
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.wal.errors import DamagedError, WouldWaitError
 

@@ -55,7 +55,8 @@ async def wait_clean(cluster: Cluster, *names: str) -> None:
     """Wait until stores say that nothing is left, and see that they are right."""
     for name in names:
         async with asyncio.timeout(WAIT_S):
-            while await cluster.nodes[name].call(StoreLeft(ERASED)) != LeftResult([]):  # noqa: ASYNC110 - no event tells
+            # No event tells.
+            while await cluster.nodes[name].call(StoreLeft(ERASED)) != LeftResult([]):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         assert not has_bytes(cluster, name)
 
@@ -141,7 +142,7 @@ async def test_no_erasure_is_logged_while_a_store_lacks_the_rules(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older store couldn't read the record."""
-    monkeypatch.setattr(fitness, "RULES_VERSION", rules.ERASURES - 1)
+    monkeypatch.setattr(fitness, "RULES_VERSION", rules.V10_ERASURES - 1)
     await cluster.start("a", "b", "c")
     with pytest.raises(UnavailableError, match="finish the upgrade"):
         await cluster.nodes[await cluster.wait_leader()].call(StoreErasable(0, "1"))

@@ -15,7 +15,7 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.engine import histories
 from tallymark_store.engine.histories import Histories
 from tallymark_store.fold import Fold
-from tallymark_store.fold.alert_positions import POSITIONS_PER_S, AlertPositions
+from tallymark_store.fold.alerts.alert_positions import POSITIONS_PER_S, AlertPositions
 from tallymark_store.fold.rules import FIRST, BeginHistory, EndRestore, decode_change, encode_change
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 
@@ -54,7 +54,9 @@ def test_a_history_of_a_moment_is_left_behind_as_well() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 3)), max_size=12))
 def test_positions_rise_whatever_the_clock_says(steps: list[tuple[int, int]]) -> None:
-    """A clock that stands still or goes back gives no position twice; each position finds its record again."""
+    """A clock that stands still or goes back gives no position twice; each position finds its record
+    again.
+    """
     positions, count, given_out = AlertPositions(), 0, [-1]
     for name, (second, records) in enumerate(steps, start=1):
         positions.begin(name, second * S, count)

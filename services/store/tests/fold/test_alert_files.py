@@ -16,10 +16,10 @@ from tallymark_store.checkpoints.spill_merger import merged_alerts
 from tallymark_store.checkpoints.spilled_files import mergeable, open_alerts, write_alerts
 from tallymark_store.checkpoints.spiller import HOT_ALERTS, hot_alerts
 from tallymark_store.fold import Fold
-from tallymark_store.fold.alert_files import AlertFile, AlertFiles, in_pieces
-from tallymark_store.fold.alert_records import AlertChoice
+from tallymark_store.fold.alerts.alert_records import AlertChoice
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.file_headers import SpilledFileError
+from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles, in_pieces
+from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.wal import DamagedError
 

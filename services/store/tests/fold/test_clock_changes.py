@@ -1,4 +1,6 @@
-"""New clock changes of a metric's time zone: events count in the right month, and no cell is counted wrongly."""
+"""New clock changes of a metric's time zone: events count in the right month, and no cell is counted
+wrongly.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,9 @@ from tallymark_runtime.catalogs import zones as zone_data
 from tallymark_runtime.catalogs.zones import ZoneKeeper
 from tallymark_runtime.cluster.records import metric_key
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.clock_changes import joined
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.schemas import day_bounds
+from tallymark_store.fold.metrics.clock_changes import joined
+from tallymark_store.fold.metrics.schemas import day_bounds
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.replication.fitness import Fitness
 

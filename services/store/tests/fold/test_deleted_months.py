@@ -5,7 +5,7 @@ import numpy as np
 from tallymark_protocol.messages import CorrectionTerms, EventChoice
 from tallymark_protocol.periods.horizons import Horizons
 from tallymark_store.fold import Fold
-from tallymark_store.fold.corrections import Correction, Corrections
+from tallymark_store.fold.billing.corrections import Correction, Corrections
 from tallymark_store.fold.rules import DeleteMonths
 
 HORIZONS = Horizons(2027 * 12, 2027 * 12)

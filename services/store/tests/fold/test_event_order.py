@@ -26,15 +26,15 @@ from tallymark_protocol.values.identifiers import encode_text
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.fold import Fold
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.event_order import is_later
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
+from tallymark_store.fold.tables.event_order import is_later
 from tallymark_store.verify.archived_files import tables_of
 from tallymark_store.verify.recount import PeriodTotals, compare, running_totals
 
 from ..payload_builder import build_payload, event
 from ..reads_helpers import BASE, DAY, END, HOUR, PARTITION, Log, without_flags
+from .test_cell_files import spill
 from .test_fold import random_log, run
-from .test_unit_files import spill
 
 SECOND = 10**9
 PLACES = [DimensionFilter(key="place")]

@@ -21,9 +21,9 @@ from tallymark_protocol.model import (
 from tallymark_protocol.periods.boundaries import day_starts
 from tallymark_protocol.values.identifiers import encode_text
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.rankings import top_period
+from tallymark_store.fold.reads.account_totals import day_rows, period_stats
+from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.rules import RaiseVersion
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 

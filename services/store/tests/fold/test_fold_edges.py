@@ -24,13 +24,13 @@ from tallymark_protocol.values.identifiers import mix64
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, loader
 from tallymark_store.fold import Fold, SchemaTable
-from tallymark_store.fold.account_totals import day_rows, period_stats
-from tallymark_store.fold.cells import HEAD_KEY, PERIOD
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.dimensions import VALUES, WIDTH
-from tallymark_store.fold.growing_arrays import Arena
-from tallymark_store.fold.hash_index import CAPACITY, COUNT, FULL, SHARDS
+from tallymark_store.fold.metrics.dimensions import VALUES, WIDTH
+from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
+from tallymark_store.fold.tables.cells import HEAD_KEY, PERIOD
+from tallymark_store.fold.tables.growing_arrays import Arena
+from tallymark_store.fold.tables.hash_index import CAPACITY, COUNT, FULL, SHARDS
 from tallymark_store.wal import DamagedError
 
 from ..fold_reference import alerts_of

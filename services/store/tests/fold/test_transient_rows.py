@@ -6,7 +6,7 @@ import weakref
 import numpy as np
 import pytest
 
-from tallymark_store.fold.growing_arrays import transient_rows
+from tallymark_store.fold.tables.growing_arrays import transient_rows
 
 
 @pytest.mark.parametrize("rows", [0, 5, 30_001])

@@ -36,10 +36,10 @@ from tallymark_protocol.periods.boundaries import ALL_TIME, day_of, from_ns, mon
 from tallymark_protocol.periods.names import current_billing_period, named_period, to_spec
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, transitions
 from tallymark_protocol.values.identifiers import encode_event_id
-from tallymark_store.fold.account_totals import period_stats
-from tallymark_store.fold.billings import BILLING
-from tallymark_store.fold.correction_steps import Step, encode_correction, packed
-from tallymark_store.fold.rules import BILLS
+from tallymark_store.fold.billing.correction_steps import Step, encode_correction, packed
+from tallymark_store.fold.metrics.billing_days import BILLING
+from tallymark_store.fold.reads.account_totals import period_stats
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.ledger.billing_changes import billing_change
 from tallymark_store.ledger.ended_months import EndedMonths
@@ -76,7 +76,7 @@ def feature_of(default):
 class Run:
     """A leader with a feature, and a model of each account."""
 
-    def __init__(self, seed, default, *, has_books=True, version=BILLS - 1):
+    def __init__(self, seed, default, *, has_books=True, version=V12_PLANS_AND_BILLS - 1):
         self.rng, self.driver, self.now = random.Random(seed), Driver(seed=seed), BASE
         self.feature = feature_of(default) if has_books else Feature("api", [Draw("tokens", RATE)], default)
         self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
@@ -313,7 +313,7 @@ def test_a_large_record_has_room_for_every_month_and_posting():
     assert run.month(1_499, "current") == (4, 2)
 
 
-@pytest.mark.parametrize("version", [BILLS - 1, BILLS])
+@pytest.mark.parametrize("version", [V12_PLANS_AND_BILLS - 1, V12_PLANS_AND_BILLS])
 def test_a_record_saves_each_row_once_for_a_rollback(version):
     """However many events change the row. The rollback still gives the rows as they were."""
     run = Run(1, Allowance(10**9), version=version)
@@ -376,7 +376,9 @@ def test_a_feature_gets_books_with_its_grants_as_they_are():
 
 
 def test_monthly_grants_move_with_the_billing_day():
-    """An unused window ends where the account's first month begins, and one that was drawn on finishes first."""
+    """An unused window ends where the account's first month begins, and one that was drawn on finishes
+    first.
+    """
     run = Run(1, Allowance(100))
     run.store(grant_event(1, "api", 50, every="month", id="plan"), Event(2, "tokens", 5))
     for account in (0, 1, 2):

@@ -15,7 +15,7 @@ from tallymark_protocol.errors import Reason
 from tallymark_protocol.model import AggType, MetricSchema, PeriodType, UniqueType
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
-from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import LOOK_UP_AND_REMEMBER
 

@@ -10,7 +10,7 @@ import pytest
 from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
 from tallymark_protocol.chunks.single_events import read_event
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
-from tallymark_store.fold.erased import NOBODY
+from tallymark_store.fold.erased_accounts import NOBODY
 from tallymark_store.partition.late_events import withheld
 
 from ..payload_builder import event
@@ -30,7 +30,9 @@ def placed(events):
 
 @pytest.mark.parametrize("seed", range(60))
 def test_only_late_events_lose_their_content(seed: int) -> None:
-    """Whichever columns the payload has, and also where a late event shares its properties with another one."""
+    """Whichever columns the payload has, and also where a late event shares its properties with another
+    one.
+    """
     rng = random.Random(seed)
     has_ids, has_texts, has_sets = (rng.random() < 0.7 for _ in range(3))
     sent, wanted = [], []

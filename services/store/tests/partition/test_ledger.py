@@ -29,7 +29,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS, transitions
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import replay
-from tallymark_store.fold.rules import GIVING_BACK, VERSION
+from tallymark_store.fold.rules import V6_VOID_REFUNDS, VERSION
 from tallymark_store.wal import RecordKind
 
 from ..payload_builder import event
@@ -319,7 +319,9 @@ class Run:
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.ci
 def test_any_history_agrees_with_the_model(seed: int) -> None:
-    """GRANT-1: each event uses up the right grants, once, whatever happens to leaderships, memory and files."""
+    """GRANT-1: each event uses up the right grants, once, whatever happens to leaderships, memory and
+    files.
+    """
     run = Run(seed)
     for _ in range(40):
         run.store([run.random_event() for _ in range(run.rng.choice((1, 1, 4, 30)))])
@@ -414,7 +416,7 @@ def test_an_event_has_nothing_of_what_began_after_it() -> None:
     assert ledger.standing(1, 0, run.now, run.now).left == UNLIMITED
 
 
-@pytest.mark.parametrize(("version", "left"), [(GIVING_BACK, 6), (VERSION, 0)])
+@pytest.mark.parametrize(("version", "left"), [(V6_VOID_REFUNDS, 6), (VERSION, 0)])
 def test_voided_overage_gives_back_nothing_that_others_have_used(version: int, left: int) -> None:
     """Also once the grant that has the overage is over; but logs keep the meaning that they had."""
     run = Run(1, version=version)
@@ -431,7 +433,9 @@ def test_voided_overage_gives_back_nothing_that_others_have_used(version: int, l
 
 
 def test_a_voided_event_gives_back_to_a_plan_that_ended_before_it() -> None:
-    """The plan's end became known late, and the event used the plan: the default allowance stays as it was."""
+    """The plan's end became known late, and the event used the plan: the default allowance stays as it
+    was.
+    """
     run = Run(1)
     run.store([Event(1, "tokens", 5)])
     run.store([grant_event(1, "api", 100, every="month", id="plan")])

@@ -17,7 +17,7 @@ from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.engine.backlog import Backlog
-from tallymark_store.fold.account_totals import period_stats
+from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import STEPS
 from tallymark_store.partition.prepared import Prepared, exceptions_of
@@ -218,7 +218,9 @@ def test_a_repeat_of_a_chunk_from_a_mixed_record_keeps_its_exceptions() -> None:
 
 
 def test_an_id_is_the_same_whatever_else_is_in_its_payload() -> None:
-    """A gateway joins the events of many callers: a column that other events need must not make a conflict."""
+    """A gateway joins the events of many callers: a column that other events need must not make a
+    conflict.
+    """
     driver = started()
     kept = encode_event_id("x")
     plain = event(1, "sum", id=kept, value=3)

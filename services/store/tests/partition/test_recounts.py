@@ -16,8 +16,8 @@ from tallymark_protocol.model import Allowance, Draw, Event
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import from_ns, month_of
 from tallymark_protocol.periods.zones import UTC
-from tallymark_store.fold.account_totals import period_stats
-from tallymark_store.fold.rules import BILLS
+from tallymark_store.fold.reads.account_totals import period_stats
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger.billing_changes import billing_change
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import Recount, SetBilling
@@ -32,7 +32,7 @@ from .test_books import ACCOUNTS, AUCKLAND, DEFAULTS, HOUR, RATE, VOIDS, Run
 class RecountedRun(Run):
     """A leader that recounts right behind each record. The model stands in for the raw events."""
 
-    def __init__(self, seed, default, *, version=BILLS):
+    def __init__(self, seed, default, *, version=V12_PLANS_AND_BILLS):
         super().__init__(seed, default, version=version)
         self.accounts = [model.RecountedAccount(self.feature, BASE) for _ in ACCOUNTS]
         self.sealed_ns = 0

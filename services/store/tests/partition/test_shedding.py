@@ -33,7 +33,7 @@ from tallymark_protocol.periods.bill_periods import month_bounds, month_number, 
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.names import to_spec
 from tallymark_protocol.periods.zones import UTC
-from tallymark_store.fold.rules import BILLS, VERSION
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, VERSION
 from tallymark_store.ledger import ledger_parts
 from tallymark_store.ledger.billing_changes import next_microsecond
 from tallymark_store.ledger.months import months_with_usage
@@ -298,7 +298,12 @@ def test_shedding_changes_no_month_balance_or_posting(seed):
 def compare(seed, steps):
     default = DEFAULTS[seed % len(DEFAULTS)]
     twins = [
-        History(seed, default, sheds=sheds, version=(VERSION, VERSION, VERSION, BILLS, BILLS - 1)[seed % 5])
+        History(
+            seed,
+            default,
+            sheds=sheds,
+            version=(VERSION, VERSION, VERSION, V12_PLANS_AND_BILLS, V12_PLANS_AND_BILLS - 1)[seed % 5],
+        )
         for sheds in (True, False)
     ]
     for step in range(steps):

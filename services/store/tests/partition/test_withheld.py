@@ -6,8 +6,8 @@ import pytest
 
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.model import Allowance
-from tallymark_store.fold.account_totals import period_stats
-from tallymark_store.fold.rules import TERMS
+from tallymark_store.fold.reads.account_totals import period_stats
+from tallymark_store.fold.rules import V13_TERMS
 
 from ..store_driver import BASE
 from .test_books import ACCOUNTS, DEFAULTS, HOUR, RATE
@@ -29,7 +29,7 @@ def test_excess_from_before_the_upgrade_is_never_withheld():
     run.wait(HOUR)
     early = run.send(1, 30)
     run.wait(HOUR)
-    run.driver.raise_rules(0, run.now, TERMS)
+    run.driver.raise_rules(0, run.now, V13_TERMS)
     run.wait(HOUR)
     later = run.send(1, 4)
     (start_ns,) = run.months(1)
@@ -49,7 +49,7 @@ def test_excess_from_before_the_upgrade_is_never_withheld():
 @pytest.mark.parametrize("seed", range(24))
 def test_the_withheld_overage_of_each_month_is_its_overage_under_a_hard_limit(seed):
     run = RecountedRun(seed, DEFAULTS[seed % len(DEFAULTS)])
-    run.driver.raise_rules(0, run.now, TERMS)
+    run.driver.raise_rules(0, run.now, V13_TERMS)
     terms_ns = run.now
     for _ in range(150):
         run.step()

@@ -24,7 +24,7 @@ from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.boundaries import period_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.totals.part_sums import sum_of_parts
-from tallymark_store.fold.parts import switched
+from tallymark_store.fold.metrics.parts import switched
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.queries.stepped_reads import empty_stats
 

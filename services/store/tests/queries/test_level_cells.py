@@ -1,4 +1,6 @@
-"""Level cells give the totals that adding up all earlier time gives, and need no cell of an earlier period."""
+"""Level cells give the totals that adding up all earlier time gives, and need no cell of an earlier
+period.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,13 @@ from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.messages import Filter, Row, StoreRealtime, StoreTotals
 from tallymark_protocol.model import AggType, MetricSchema, PeriodType
 from tallymark_store.fold import level_cells
-from tallymark_store.fold.active_accounts import active_accounts
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.level_cells import LEVEL_START
-from tallymark_store.fold.rules import BILLS, LEVEL_CELLS, RaiseVersion
+from tallymark_store.fold.reads.active_accounts import active_accounts
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V13_LEVEL_CELLS, RaiseVersion
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 
-from ..fold.test_unit_files import spill
+from ..fold.test_cell_files import spill
 from ..payload_builder import event
 from ..reads_helpers import ACCOUNTS, BASE, DAY, DIMENSIONS, END, HOUR, PARTITION, Log
 
@@ -99,11 +101,16 @@ def rows_of(log: Log, request: StoreTotals) -> list[Row]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_totals_are_those_of_a_log_without_level_cells(seed):
-    rng, without, upgraded, new = random.Random(seed), new_log(BILLS), new_log(BILLS), new_log(LEVEL_CELLS)
-    for version in (BILLS, LEVEL_CELLS):
+    rng, without, upgraded, new = (
+        random.Random(seed),
+        new_log(V12_PLANS_AND_BILLS),
+        new_log(V12_PLANS_AND_BILLS),
+        new_log(V13_LEVEL_CELLS),
+    )
+    for version in (V12_PLANS_AND_BILLS, V13_LEVEL_CELLS):
         upgraded.fold.put_rules(RaiseVersion(version), upgraded.fold.applied, NOW)
         for log in (without, new):
-            log.fold.put_rules(RaiseVersion(BILLS), log.fold.applied, NOW)
+            log.fold.put_rules(RaiseVersion(V12_PLANS_AND_BILLS), log.fold.applied, NOW)
         changes = random_changes(rng)
         for log in (without, upgraded, new):
             log.append(changes, NOW)
@@ -118,7 +125,11 @@ def test_totals_are_those_of_a_log_without_level_cells(seed):
 
 
 def test_an_upgrade_reads_the_spilled_days_only_of_metrics_with_dimensions(monkeypatch):
-    upgraded, new, changes = new_log(BILLS), new_log(LEVEL_CELLS), random_changes(random.Random(1))
+    upgraded, new, changes = (
+        new_log(V12_PLANS_AND_BILLS),
+        new_log(V13_LEVEL_CELLS),
+        random_changes(random.Random(1)),
+    )
     for log in (upgraded, new):
         log.append(changes, NOW)
     assert spill(upgraded.fold, 1.0, NOW, 1_000)
@@ -127,13 +138,13 @@ def test_an_upgrade_reads_the_spilled_days_only_of_metrics_with_dimensions(monke
         level_cells, "spilled_copies", lambda fold, kind: kinds.append(kind) or copies(fold, kind)
     )
     for log in (upgraded, new):
-        log.fold.put_rules(RaiseVersion(LEVEL_CELLS), log.fold.applied, NOW)
+        log.fold.put_rules(RaiseVersion(V13_LEVEL_CELLS), log.fold.applied, NOW)
     assert digest_of(upgraded.fold) == digest_of(new.fold)
     assert [SCHEMAS[kind // 2].code for kind in kinds if not kind % 2] == ["monthly", "ever"]
 
 
 def test_a_level_needs_no_cell_of_an_earlier_month():
-    log = new_log(LEVEL_CELLS)
+    log = new_log(V13_LEVEL_CELLS)
     month = log.fold.schemas.period_of(0, BASE + 100 * DAY)
     log.append(
         [
@@ -154,17 +165,19 @@ def test_a_level_needs_no_cell_of_an_earlier_month():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("version", [BILLS, LEVEL_CELLS])
+@pytest.mark.parametrize("version", [V12_PLANS_AND_BILLS, V13_LEVEL_CELLS])
 def test_a_day_with_too_many_combinations_is_read_from_its_events(version):
     log, count = new_log(version), limits.DIMENSION_COMBINATIONS_MAX + 5
     log.append([change(1, "monthly", 1, BASE, provider="aws", region=str(one)) for one in range(count)], NOW)
-    log.fold.put_rules(RaiseVersion(LEVEL_CELLS), log.fold.applied, NOW)
+    log.fold.put_rules(RaiseVersion(V13_LEVEL_CELLS), log.fold.applied, NOW)
     for account in (1, None):
         request = StoreTotals(PARTITION, "monthly", account, [(BASE + 50 * DAY, NOW)], group_by=["provider"])
         assert [held_of(row.stats.held).amount for row in log.reads.totals(request, NOW).rows] == [count]
 
 
-@pytest.mark.parametrize(("version", "expected"), [(BILLS, [1, 2, 3]), (LEVEL_CELLS, [1, 3])])
+@pytest.mark.parametrize(
+    ("version", "expected"), [(V12_PLANS_AND_BILLS, [1, 2, 3]), (V13_LEVEL_CELLS, [1, 3])]
+)
 def test_an_account_without_a_level_or_a_change_is_not_active(version, expected):
     log = new_log(version)
     month = log.fold.schemas.period_of(0, BASE + 100 * DAY)
@@ -173,4 +186,4 @@ def test_an_account_without_a_level_or_a_change_is_not_active(version, expected)
     assert active_accounts(log.fold, [0], *month).tolist() == expected
     assert active_accounts(log.fold, [0], *month, after=2).tolist() == [3]
     starts = log.fold.state.cells.array[: log.fold.state.cell_rows, Cell.START]
-    assert np.any(starts == LEVEL_START) == (version == LEVEL_CELLS)
+    assert np.any(starts == LEVEL_START) == (version == V13_LEVEL_CELLS)

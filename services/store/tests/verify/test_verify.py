@@ -20,7 +20,7 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import retention
 from tallymark_store.archive.parquet_files import open_file, write_file
-from tallymark_store.fold.cells import PERIOD
+from tallymark_store.fold.tables.cells import PERIOD
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.replication.promises import SLOT_BYTES
 from tallymark_store.verify import Scratch, advice, differences, partition_check, verify_store
@@ -491,7 +491,9 @@ async def test_an_archive_that_is_gone_is_found(shown_by: str) -> None:
 
 
 async def test_files_of_the_log_are_removed_only_with_an_archive() -> None:
-    """Without any archive, a late log means a copy from a snapshot, unless the log's first file was removed."""
+    """Without any archive, a late log means a copy from a snapshot, unless the log's first file was
+    removed.
+    """
     directory = await small(recycled=True)
     for number in range(2):
         disk = directory.disk.at("archive").at(f"p-{number:04d}")

@@ -20,7 +20,7 @@ from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.periods.timelines import NO_TOTAL, Timeline, plus
 from tallymark_protocol.periods.zones import transitions
-from tallymark_store.fold.erased import ERASED_TEXT
+from tallymark_store.fold.erased_accounts import ERASED_TEXT
 
 _ATTEMPTS: Final = 5
 _MANIFEST: Final = "MANIFEST.json"

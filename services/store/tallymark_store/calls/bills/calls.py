@@ -43,10 +43,10 @@ from tallymark_store.corrections.awaited_lines import final_lines
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.adjustments import without_free_values
-from tallymark_store.fold.bill_pages import page_of
-from tallymark_store.fold.correction_steps import ClosedPage
-from tallymark_store.fold.rules import BILLS
+from tallymark_store.fold.billing.adjustments import without_free_values
+from tallymark_store.fold.billing.bill_pages import page_of
+from tallymark_store.fold.billing.correction_steps import ClosedPage
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.wal import DamagedError
@@ -229,7 +229,7 @@ class BillCalls:
     async def _change(self, partition: Partition, call: BillsStore | BillsChange) -> BillsChanged:
         """Write a change, while the fold has all earlier ones."""
         self._store.raise_rules(partition)
-        if partition.judged.rules.version < BILLS:
+        if partition.judged.rules.version < V12_PLANS_AND_BILLS:
             raise UnavailableError("a store in the cluster doesn't support bills yet: finish the upgrade")
         bills, append = partition.fold.bills, self._store.control_records.append_correction
         refused, is_new, horizons = [], True, partition.fold.rules.horizons

@@ -17,10 +17,10 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, plus
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import group_rows, level_of, period_cell_stats
-from tallymark_store.fold.billings import OWN_MONTH
-from tallymark_store.fold.cell_stats import ChangeStats
 from tallymark_store.fold.level_cells import has_levels, levels_until_ns
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.reads.account_totals import group_rows, level_of, period_cell_stats
+from tallymark_store.fold.reads.cell_stats import ChangeStats
 from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.held_amounts import has_usage, stats_of_total
 

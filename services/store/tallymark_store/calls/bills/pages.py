@@ -48,9 +48,9 @@ from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_lines
 from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed
 from tallymark_store.calls.bills.usage_lines import UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.fold.frozen_plan_lines import frozen_lines
-from tallymark_store.fold.parts import counting
-from tallymark_store.fold.rules import TERMS
+from tallymark_store.fold.billing.frozen_plan_lines import frozen_lines
+from tallymark_store.fold.metrics.parts import counting
+from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.ended_months import EndedMonths
 from tallymark_store.ledger.plan_lines import plan_lines
 from tallymark_store.ledger.plan_usage import PlanUsage
@@ -101,7 +101,7 @@ class BillsPage:
         ledger = partition.judged.ledger
         self._ended = EndedMonths(ledger, partition.fold.month_records)
         self._is_whole = is_whole(read.asked)
-        self._has_terms = partition.judged.rules.version >= TERMS
+        self._has_terms = partition.judged.rules.version >= V13_TERMS
         self._has_plans = self._is_whole if read.view is View.SHOWN else self._has_terms
         if read.view is View.SHARE:
             self._has_plans &= read.has_plans

@@ -11,7 +11,7 @@ from tallymark_protocol.errors import TallymarkError
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
-from tallymark_store.fold.correction_steps import ShedBills
+from tallymark_store.fold.billing.correction_steps import ShedBills
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)

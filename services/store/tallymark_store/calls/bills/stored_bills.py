@@ -14,8 +14,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.corrections.adjustment_lists import shown
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
-from tallymark_store.fold.adjustments import ADJUSTMENT_KINDS
-from tallymark_store.fold.bill_pages import BillDecoder, encoded_bills
+from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS
+from tallymark_store.fold.billing.bill_pages import BillDecoder, encoded_bills
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.partition.partition import Partition
 

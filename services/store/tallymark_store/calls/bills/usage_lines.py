@@ -18,8 +18,8 @@ from tallymark_protocol.totals.bill_lines import has_usage, keys_for, total_of_g
 from tallymark_store.calls.bills.cell_lines import LineCells
 from tallymark_store.calls.bills.layouts import Slot, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.fold.files.wanted_groups import units_between
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.fold.wanted_units import units_between
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats

@@ -45,10 +45,10 @@ from tallymark_store.corrections.selection import id_text
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import group_rows, period_cell_stats, running_amount
+from tallymark_store.fold.billing.stale_levels import LEVEL, LevelsWatch
 from tallymark_store.fold.level_cells import LEVEL_START, has_levels
-from tallymark_store.fold.level_marks import LEVEL, LevelsWatch
-from tallymark_store.fold.rules import BILLS
+from tallymark_store.fold.reads.account_totals import group_rows, period_cell_stats, running_amount
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -90,7 +90,10 @@ class Levels:
         name = _name_of(life.start_ns, tuple(sorted(call.properties.items())))
         account, code = call.account_id, call.metric_code
         seen, taken, properties = -1, 0, {**call.properties, LEVEL: str(call.level)}
-        if metric.uid not in partition.fold.bills.levels.metrics and partition.judged.rules.version >= BILLS:
+        if (
+            metric.uid not in partition.fold.bills.levels.metrics
+            and partition.judged.rules.version >= V12_PLANS_AND_BILLS
+        ):
             self._store.control_records.append_correction(partition, LevelsWatch(metric.uid))
         for _ in range(_ATTEMPTS_MAX):
             latest = None if group else self._latest(partition, metric, call)

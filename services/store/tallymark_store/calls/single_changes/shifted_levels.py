@@ -17,7 +17,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.loops import share
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.level_marks import LevelsRestored
+from tallymark_store.fold.billing.stale_levels import LevelsRestored
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import C_EVENTS
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
-from tallymark_store.fold.billings import Billings
+from tallymark_store.fold.metrics.billing_days import Billings
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
 from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of

@@ -12,8 +12,8 @@ from tallymark_core.layouts import CapState, Crossing
 from tallymark_core.library import Found, Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_store.fold.growing_arrays import Arena
-from tallymark_store.fold.hash_index import Index
+from tallymark_store.fold.tables.growing_arrays import Arena
+from tallymark_store.fold.tables.hash_index import Index
 from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.caps.tables import Shape
 from tallymark_store.ledger.tables import with_fields

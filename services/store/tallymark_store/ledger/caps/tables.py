@@ -16,7 +16,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import shape_checksum, shape_of, window_of_cap
 from tallymark_protocol.definitions.features import UNLIMITED, FeatureRecord
 from tallymark_protocol.model import Cap
-from tallymark_store.fold.growing_arrays import Arena
+from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.ledger.caps.sources import HeldCap
 from tallymark_store.ledger.rules.cap_months import PlanMonth
 

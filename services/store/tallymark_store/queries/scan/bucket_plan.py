@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import BucketPlan
 from tallymark_core.library import core
-from tallymark_store.fold.schemas import SchemaArrays
+from tallymark_store.fold.metrics.schemas import SchemaArrays
 
 Ints = npt.NDArray[np.int64]
 

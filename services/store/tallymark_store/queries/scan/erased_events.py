@@ -14,7 +14,7 @@ import numpy as np
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import EventRecord, StoreEvents
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
-from tallymark_store.fold.erased import Erased, erased_string
+from tallymark_store.fold.erased_accounts import Erased, erased_string
 from tallymark_store.queries.scan.archived_rows import Columns, IntArray
 
 _TAG_TEXT: Final = 1  # of a value that is a string

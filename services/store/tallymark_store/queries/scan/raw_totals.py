@@ -31,10 +31,10 @@ from tallymark_core.library import Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
-from tallymark_store.fold.corrections import NO_OFFSETS
-from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.billing.corrections import NO_OFFSETS
+from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, LogRules
-from tallymark_store.fold.state_arrays import StateArrays
+from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.queries.scan import erased_events
 from tallymark_store.queries.scan import scan_fields as k
 from tallymark_store.queries.scan.archived_rows import (

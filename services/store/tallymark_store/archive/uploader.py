@@ -1,0 +1,365 @@
+"""Uploads final archive files to remote storage, and deletes remote objects that no manifest lists.
+
+The keeper visits one partition at a time. It uploads a final file and then marks the file as remote in the
+manifest. From then on the local file is only a cached copy (`local_files`).
+
+Remote storage is accessed from dedicated threads, so only readers of remote files ever wait for it. All
+decisions are made on the event loop, between those threads' calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_store.archive import merge_policy
+from tallymark_store.archive.archives import Archives
+from tallymark_store.archive.local_files import LocalFiles, remove_if_there
+from tallymark_store.archive.manifest import NAME as MANIFEST
+from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
+from tallymark_store.archive.partition_archive import PartitionArchive
+from tallymark_store.archive.pinned_files import PinnedFiles
+from tallymark_store.archive.remote_cache import Cached, Key
+from tallymark_store.archive.remote_storage import PART, Home, HomeError, objects_of
+from tallymark_store.archive.threads import Threads
+from tallymark_store.queries.scan.archived_files import CACHED, ArchiveFile
+
+_log = logging.getLogger(__name__)
+
+POLL_S: Final = 5.0  # between two looks, when there was nothing to do
+LOOKED_FOR: Final = 3  # earlier files, of which the home must have one before another is sent
+COPIES: Final = "HOMES.json"  # lists the copies of this store that may have objects at home
+
+
+class HomeKeeper:
+    """Manages the files of a store's archives in remote storage.
+
+    Args:
+        archives: whose files they are.
+        files: the same on this disk.
+        pinned: files that somebody reads.
+        home: where final files go.
+        disk: the folder of all archives.
+        threads: run whatever waits for the home.
+        report: told, in sentences, what needs attention.
+
+    Attributes:
+        sent_bytes: since the start.
+        failures: rounds in which something failed.
+        problem: what failed in the last round; "" for nothing.
+    """
+
+    def __init__(
+        self,
+        archives: Archives,
+        files: LocalFiles,
+        pinned: PinnedFiles,
+        home: Home,
+        disk: Disk,
+        threads: Threads,
+        report: Callable[[str], None],
+    ) -> None:
+        self.sent_bytes = self.failures = 0
+        self.problem = ""
+        self._archives = archives
+        self._files = files
+        self._pinned = pinned
+        self._home = home
+        self._disk = disk
+        self._threads = threads
+        self._report = report
+        self._copies: set[tuple[int, str]] | None = None  # as `COPIES` has them; None: not read yet
+        # Names that files would have at home, which can't be read here:
+        self._unreadable: set[str] = set()  # failed once, and are tried again
+        self._damaged: set[str] = set()  # stay here, while others are sent
+        # By partition, the copy and its files at home, beside which both places have nothing else.
+        self._tidied: dict[int, tuple[str, frozenset[str]]] = {}
+
+    @property
+    def waiting_bytes(self) -> int:
+        """How much of the archives is still to be sent."""
+        return sum(file.bytes for archive in self._archives.values() for file in _to_send(archive.manifest))
+
+    def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
+        """Return whether the home is known to have no objects of a partition's copies here but those that a manifest lists."""
+        if self._copies is None:
+            return False
+        copies = {copy_id for partition, copy_id in self._copies if partition == number}
+        if not copies:
+            return True
+        if manifest is None or copies != {manifest.copy_id}:
+            return False
+        names = frozenset(file.object_name for file in manifest.files if file.at_home)
+        return self._tidied.get(number) == (manifest.copy_id, names)
+
+    async def run(self) -> None:
+        """Look after the files for ever."""
+        try:
+            while True:
+                if not await self.tend():
+                    await asyncio.sleep(POLL_S)
+        finally:
+            await self._files.close()
+
+    async def tend(self) -> int:
+        """Send or rewrite one file of each partition, and tidy; return how many files that were.
+
+        A failure is left for the next round, and holds up no other partition.
+        """
+        done = 0
+        problems = []
+        for number in sorted(self._archives):
+            try:
+                done += await self._tend_partition(number)
+            except (HomeError, DiskError, ArchiveError, UnavailableError) as error:
+                problems.append(f"partition {number}: {error}")
+            except Exception as error:  # files would gather here in silence
+                _log.exception(
+                    "partition %d: unexpected error; its archive's remote storage is skipped", number
+                )
+                problems.append(f"partition {number}: {error!r}")
+        try:
+            await self._files.make_room()
+            await self._forget_copies()
+        except (HomeError, DiskError, ArchiveError) as error:
+            problems.append(str(error))
+        self.failures += bool(problems)
+        self._report_change("; ".join(problems))
+        return 0 if problems else done
+
+    def _report_change(self, problem: str) -> None:
+        if problem and not self.problem:
+            self._report(
+                "the archive's remote storage is failing; until it is fixed, final files stay local and "
+                "remote-only files can't be "
+                f"read: {problem}"
+            )
+        elif self.problem and not problem:
+            self._report("the archive's remote storage is working again")
+        self.problem = problem
+
+    # ------------------------------------------------------------ one partition
+
+    async def _tend_partition(self, number: int) -> int:
+        archive = self._archives.settled(number)
+        if archive is None:
+            return 0
+        objects = objects_of(number, archive.manifest.copy_id)
+        waiting = self._pinned.names(number) | {file.name for file in archive.unblanked()}
+        to_send = (file for file in _to_send(archive.manifest) if file.name not in waiting)
+        file = next((f for f in to_send if f"{objects}/{f.object_name}" not in self._damaged), None)
+        if file is not None:
+            return await self._send(archive, file, objects)
+        await self._tidy(archive, objects)
+        return await self._sweep(archive)
+
+    async def _send(self, archive: PartitionArchive, file: ArchiveFile, objects: str) -> int:
+        """Copy a file to the home, and note in the manifest that it is there; return 0 where that isn't possible now."""
+        number = archive.manifest.partition
+        self._tidied.pop(number, None)  # the object may be of no use by the time it is there
+        await self._note_copy(number, archive.manifest.copy_id)
+        await self._check_place(number)
+        try:
+            await self._threads.run(self._home.send, archive.disk, objects, file, self._threads.check)
+        except ArchiveError as error:
+            self._found_damage(archive, file, error)
+            return 1  # there may be others
+        self.sent_bytes += file.bytes
+        async with self._archives.lock:
+            is_settled = self._archives.settled(number) is archive
+            listed = await archive.list_at_home(file) if is_settled else None
+        if listed is None:
+            return 0
+        self._files.cache.add(Key(number, listed.local_name), Cached(objects, listed))
+        await self._files.make_room()
+        return 1
+
+    def _found_damage(self, archive: PartitionArchive, file: ArchiveFile, error: ArchiveError) -> None:
+        """Have the archive made anew from the log if that has the file's events; else leave the file here."""
+        number = archive.manifest.partition
+        if self._archives.settled(number) is not archive or archive.listed(file) is None:
+            return  # the file was about to be removed
+        name = f"{objects_of(number, archive.manifest.copy_id)}/{file.object_name}"
+        if isinstance(error, UnreadableError) and name not in self._unreadable:
+            self._unreadable.add(name)
+            raise error  # by the next time the disk may be well
+        if archive.is_in_log(file):
+            self._archives.damaged(number, str(error), archive.reader)
+            return
+        self._damaged.add(name)
+        self.failures += 1
+        self._report(f"partition {number}: {error}; it stays here, and others go to the archive's home")
+
+    def _last_sent(self, number: int) -> list[Cached]:
+        """Return the last files at home of a partition's copy."""
+        archive = self._archives.current(number)
+        if archive is None:
+            return []
+        objects = objects_of(number, archive.manifest.copy_id)
+        return [Cached(objects, file) for file in archive.manifest.files if file.at_home][-LOOKED_FOR:]
+
+    async def _check_place(self, number: int) -> None:
+        """See that the home is the place that earlier files went to, and no empty folder where a mount is missing.
+
+        For a partition without files at home, those of other partitions count.
+
+        Raises:
+            HomeError: none of the files is there.
+        """
+        others = (cached for other in self._archives for cached in self._last_sent(other))
+        sent = self._last_sent(number) or list(others)
+        for folder, file in sent:
+            if await self._threads.run(self._home.has, folder, file):
+                return
+        if sent:
+            raise HomeError(
+                "previously uploaded files are missing: is archive_url the same location, and is it mounted?"
+            )
+
+    async def _tidy(self, archive: PartitionArchive, objects: str) -> None:
+        """Find the cached files of a partition, and remove files and objects that its manifest doesn't list."""
+        number, copy_id = archive.manifest.partition, archive.manifest.copy_id
+        files = [file for file in archive.manifest.files if file.at_home]
+        names = frozenset(file.object_name for file in files)
+        if self._tidied.get(number) == (copy_id, names):
+            return
+        pinned = [file for file in self._pinned.of(number) if file.at_home]
+        local = {file.local_name: file for file in (*files, *pinned)}
+        is_done = not pinned
+        for name in await self._threads.run(archive.disk.list):
+            key = Key(number, name)
+            if not name.startswith(CACHED):
+                continue
+            if name in local:
+                self._files.cache.add(key, Cached(objects, local[name]))
+            elif self._files.cache.is_pinned(Key(number, name.removesuffix(PART))):
+                is_done = False  # somebody reads it, by an earlier manifest
+            else:
+                self._files.cache.forget(key)
+                await self._threads.run(remove_if_there, archive.disk, name)
+        if (number, copy_id) in await self._known_copies():
+            kept = names | {file.object_name for file in pinned}
+            there = await self._threads.run(self._home.names, objects)
+            is_done = is_done and names.issubset(there)  # else this may be an empty folder without its mount
+            for name in there:
+                if name not in kept:
+                    await self._threads.run(self._home.delete, objects, name)
+        if is_done:
+            self._tidied[number] = copy_id, names
+
+    async def _sweep(self, archive: PartitionArchive) -> int:
+        """Blank a file at home, or drop its events whose time is over; return how many files were looked into."""
+        number = archive.manifest.partition
+        unblanked = next((file for file in archive.unblanked() if file.at_home), None)
+        file = unblanked or archive.retention.next_file(archive.manifest.files, at_home=True)
+        if file is None or not archive.has_room_to_fetch(file):
+            return 0
+        async with (
+            self._files.at_hand(number, file),
+            self._archives.lock,
+        ):  # in this order: a fetch may take long
+            if self._archives.settled(number) is not archive or file not in archive.manifest.files:
+                return 0
+            try:
+                await (archive.sweep(file) if unblanked is None else archive.blank(file))
+            except ArchiveError:
+                self._files.drop(number, file)  # the local file has rotted
+                raise
+            return 1
+
+    # ------------------------------------------------------------ copies that are gone
+
+    async def _known_copies(self) -> set[tuple[int, str]]:
+        """Return the partitions and ids of the copies that may have objects at home."""
+        if self._copies is None:
+            self._copies = await self._threads.run(_read_copies, self._disk)
+        return self._copies
+
+    async def _note_copy(self, number: int, copy_id: str) -> None:
+        """Write down that a copy may have objects at home, before it has any."""
+        known = await self._known_copies()
+        if (number, copy_id) not in known:
+            await self._threads.run(_write_copies, self._disk, {*known, (number, copy_id)})
+            known.add((number, copy_id))
+
+    async def _forget_copies(self) -> None:
+        """Remove the objects and the cached files of copies that were discarded here."""
+        known = await self._known_copies()
+        for number, copy_id in sorted(known):
+            if self._archives.copy_id(number) == copy_id:
+                continue
+            disk = self._archives.folder(number)
+            if not await self._threads.run(_is_discarded, disk, copy_id):
+                continue
+            objects = objects_of(number, copy_id)
+            for file in self._files.cache.of(objects):
+                await self._files.evict(number, file)
+            if number not in self._archives:
+                await self._threads.run(_remove_cached, disk)  # no other part of the store looks after them
+            for name in await self._threads.run(self._home.names, objects):
+                await self._threads.run(self._home.delete, objects, name)
+            known.discard((number, copy_id))
+            await self._threads.run(_write_copies, self._disk, set(known))
+
+
+def has_had_objects(disk: Disk, number: int) -> bool:
+    """Return whether a copy of a partition has sent files to a home, given the folder of all archives."""
+    return any(partition == number for partition, _ in _read_copies(disk))
+
+
+def _to_send(manifest: Manifest) -> list[ArchiveFile]:
+    return merge_policy.final_files(manifest.files, manifest.gaps)
+
+
+def _remove_cached(disk: Disk) -> None:
+    for name in disk.list():
+        if name.startswith(CACHED):
+            disk.remove(name)
+
+
+def _is_discarded(disk: Disk, copy_id: str) -> bool:
+    """Whether the archive of a copy is gone from its folder.
+
+    A manifest that can't be read may be its manifest.
+    """
+    try:
+        file = disk.open(MANIFEST)
+    except FileMissingError:
+        return True
+    try:
+        found = msgspec.json.decode(file.read(0, file.size()).tobytes())
+    except msgspec.DecodeError:
+        return False
+    finally:
+        file.close()
+    return isinstance(found, dict) and found.get("copy_id", copy_id) != copy_id
+
+
+def _read_copies(disk: Disk) -> set[tuple[int, str]]:
+    try:
+        file = disk.open(COPIES)
+    except FileMissingError:
+        return set()
+    try:
+        return set(msgspec.json.decode(file.read(0, file.size()).tobytes(), type=list[tuple[int, str]]))
+    except msgspec.DecodeError as error:
+        raise ArchiveError(f"{COPIES} in the archive's folder can't be read: {error}") from None
+    finally:
+        file.close()
+
+
+def _write_copies(disk: Disk, copies: set[tuple[int, str]]) -> None:
+    file = disk.create(COPIES + ".new")
+    try:
+        file.write(0, [msgspec.json.encode(sorted(copies))])
+        file.sync()
+    finally:
+        file.close()
+    disk.rename(COPIES + ".new", COPIES)
+    disk.sync_dir()

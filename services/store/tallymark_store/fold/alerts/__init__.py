@@ -1,0 +1,1 @@
+"""A partition's alert records, and their positions."""

@@ -1,0 +1,298 @@
+"""Stores a partition's alert records: the newest in memory, older records in files.
+
+A record is identified by its **number**, counted from the first record. `alert_positions` maps the number to
+the position that subscribers see. Records are immutable and in log order.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Alert, Counters
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import BELOW_CODE, PACE_CODE, UNLIMITED
+from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.model import AlertThreshold
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_store.fold.alerts.alert_positions import AlertPositions
+from tallymark_store.fold.files.alert_files import AlertFile, AlertFiles
+from tallymark_store.fold.files.cell_files import damage
+from tallymark_store.fold.files.cell_months import month_start
+from tallymark_store.fold.metrics.schemas import SchemaTable
+from tallymark_store.fold.state import HELD, FoldState
+from tallymark_store.fold.tables.cells import signed
+from tallymark_store.fold.tables.thresholds import ALERT_BYTES
+
+Ints = npt.NDArray[np.int64]
+
+_BELOW, _CAP, _PACE = 2, 3, 4  # the core's kinds of postings
+
+
+class AlertChoice:
+    """A filter of alert records by accounts and metric codes; empty: all.
+
+    A code stands for every metric that ever had it, also a deleted one; it need not exist.
+    """
+
+    __slots__ = ("account_words", "accounts", "metric_codes")
+
+    def __init__(self, accounts: Iterable[int] = (), metric_codes: Iterable[str] = ()) -> None:
+        self.accounts = frozenset(accounts)
+        self.metric_codes = frozenset(metric_codes)
+        self.account_words: Ints = np.array([signed(account) for account in self.accounts], dtype=np.int64)
+
+
+class AlertRecords:
+    """All alert records of one partition.
+
+    Attributes:
+        files: the files of the records before those in memory.
+        positions: the positions of all records.
+        first: the number of the first record that retention has kept. Files and memory may still have earlier
+            records.
+    """
+
+    def __init__(
+        self,
+        state: FoldState,
+        schemas: SchemaTable,
+        files: AlertFiles,
+        positions: AlertPositions,
+        first: int = 0,
+    ) -> None:
+        """Take the records in memory, which the core writes into `state`, and those in files."""
+        self.files = files
+        self.positions = positions
+        self.first = first
+        self._state = state
+        self._schemas = schemas
+        state.counters[Counters.ALERT_BASE] = files.end
+
+    @property
+    def count(self) -> int:
+        """The number of alert records, and so the number of the next one."""
+        return self.files.end + int(self._state.counters[Counters.ALERTS])
+
+    @property
+    def end(self) -> int:
+        """The position of the next alert record."""
+        return self.positions.position(self.count)
+
+    @property
+    def _table(self) -> Ints:
+        """The alert records that are in memory."""
+        table: Ints = self._state.alerts.array[: int(self._state.counters[Counters.ALERTS])]
+        return table
+
+    def record_bytes(self) -> int:
+        """Return the bytes of memory that alert records take."""
+        return int(self._state.counters[Counters.ALERTS]) * ALERT_BYTES
+
+    def oldest(self, count: int) -> Ints:
+        """Return the oldest records in memory, for a file. Folding doesn't change them."""
+        assert 0 < count <= len(self._table), "these records are in memory"
+        return self._table[:count]
+
+    def drop_before(self, time_ns: int) -> None:
+        """Delete the records raised before an instant.
+
+        Call it while the fold applies a record. Raises DamagedError. A file is read only if it has records on
+        both sides of the instant. The files go when months are next spilled by age.
+        """
+        assert not self._state.held, HELD
+        self.first = self.at_time(time_ns)
+
+    def oldest_month(self, until_ns: int) -> int:
+        """Return how many records in memory are of the oldest one's UTC month, if that has ended by a month's start."""
+        times = self._table[:, Alert.APPEND_NS]
+        if not len(times) or times[0] >= until_ns:
+            return 0
+        end_ns = month_start(month_start(int(times[0])) + 32 * DAY_NS)
+        return bisect_left(range(len(times)), end_ns, key=lambda row: int(times[row]))
+
+    def forget(self, file: AlertFile) -> None:
+        """Drop the oldest records from memory, because `file` has them."""
+        assert not self._state.held, HELD
+        # Make a new array, because a thread may still read the dropped records.
+        count = file.end - file.start
+        left = self._table[count:].copy()
+        self.files.add(file)
+        self._state.alerts.array[: len(left)] = left
+        self._state.counters[Counters.ALERTS] = len(left)
+        self._state.counters[Counters.ALERT_BASE] = self.files.end
+
+    def parts(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
+        """Yield the records of the numbers [start, end) in pieces, each with the number of its first record.
+
+        Raises:
+            DamagedError: a file is damaged.
+        """
+        for number, rows in self.files.rows(start, end):
+            if int((rows[:, Alert.METRIC] & 0xFFFFFFFF).max()) >= self._schemas.count:
+                raise damage(self.files.partition, "one of its files of alert records")
+            yield number, rows
+        base = self.files.end
+        if end > base:
+            first = max(start, base)
+            yield first, self._table[first - base : end - base]
+
+    def find(
+        self,
+        start: int,
+        end: int,
+        account: int | None = None,
+        slot: int | None = None,
+        limit: int = 1_000,
+        *,
+        choice: AlertChoice | None = None,
+    ) -> list[int]:
+        """Return up to `limit` numbers in [start, end), ascending, of the alert records that match (None: all do).
+
+        Raises:
+            DamagedError: a file is damaged.
+        """
+        start = max(start, self.first)
+        end = min(end, self.count)
+        limit = max(limit, 0)
+        if account is None and slot is None and choice is None:
+            return list(range(start, min(start + limit, max(end, start))))
+        found: list[int] = []
+        for number, table in self.parts(start, end):
+            matching = self._matching(table, account, slot, choice)
+            found += (number + matching[: limit - len(found)]).tolist()
+            if len(found) == limit:
+                break
+        return found
+
+    def _matching(
+        self, table: Ints, account: int | None, slot: int | None, choice: AlertChoice | None
+    ) -> Ints:
+        """Return which rows of a table of alert records match."""
+        wanted: npt.NDArray[np.bool_] | None = None
+        if account is not None:
+            wanted = table[:, Alert.ACCOUNT] == signed(account)
+        if slot is not None:
+            wanted = _both(wanted, table[:, Alert.METRIC] & 0xFFFFFFFF == slot)
+        if choice is not None and choice.accounts:
+            wanted = _both(wanted, np.isin(table[:, Alert.ACCOUNT], choice.account_words))
+        if choice is not None and choice.metric_codes:
+            slots = [
+                slot
+                for slot in range(self._schemas.count)
+                if self._schemas.record(slot).schema.code in choice.metric_codes
+            ]
+            wanted = _both(wanted, np.isin(table[:, Alert.METRIC] & 0xFFFFFFFF, slots))
+        return np.arange(len(table)) if wanted is None else np.flatnonzero(wanted)
+
+    def at(self, numbers: Sequence[int]) -> list[AlertRecord]:
+        """Return the alert records with these numbers, which ascend.
+
+        Raises:
+            DamagedError: a file is damaged.
+        """
+        places: Ints = np.asarray(numbers, dtype=np.int64)
+        base = self.files.end
+        found: list[AlertRecord] = []
+        if len(places) and places[0] < base:
+            spilled = places[places < base]
+            for first, table in self.parts(int(spilled[0]), int(spilled[-1]) + 1):
+                here = spilled[(spilled >= first) & (spilled < first + len(table))]
+                try:
+                    found += self._alerts_of(here, table[here - first])
+                except IndexError:
+                    raise damage(self.files.partition, "one of its files of alert records") from None
+            places = places[len(spilled) :]
+        return found + self._alerts_of(places, self._table[places - base])
+
+    def _alerts_of(self, numbers: Ints, rows: Ints) -> list[AlertRecord]:
+        # Copy once, little-endian: a 128-bit number is then its two words as they lie there.
+        rows = rows.astype("<i8", copy=False)
+        data = rows.tobytes()
+        return [
+            self._alert(number, row, data[k * ALERT_BYTES : (k + 1) * ALERT_BYTES])
+            for k, (number, row) in enumerate(zip(numbers.tolist(), rows.tolist(), strict=True))
+        ]
+
+    def at_time(self, time_ns: int) -> int:
+        """Return the number of the first alert record raised at `time_ns` or later; `count` if there is none.
+
+        Raises:
+            DamagedError: a file is damaged.
+        """
+        # Append times never fall along the log.
+        base = self.files.end
+        number = self.files.at_time(time_ns)
+        if number < base:
+            return max(number, self.first)
+        times = self._table[:, Alert.APPEND_NS]
+        return max(
+            base + bisect_left(range(len(times)), time_ns, key=lambda row: int(times[row])), self.first
+        )
+
+    def _alert(self, number: int, row: list[int], data: bytes) -> AlertRecord:
+        slot, index = row[Alert.METRIC] & 0xFFFFFFFF, row[Alert.METRIC] >> 32
+        record = self._schemas.record(slot)
+        first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
+        last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
+        standing, label, runs_out_ns = None, 0, 0
+        if kind_of(record.schema.code) is MetricKind.ALERTS:
+            threshold, standing = _mark_of(row)
+            first_multiple = last_multiple = int128.to_bytes(1)
+            if index == _PACE:
+                runs_out_ns = row[Alert.FIRST_MULTIPLE_LO]
+            if index == _CAP:
+                amount, label = row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
+                standing = amount, max(amount - row[Alert.VALUE_LO], 0)
+        else:
+            threshold = record.schema.thresholds[index]
+        offset = row[Alert.OFFSET]
+        return AlertRecord(
+            id=f"{self.files.partition}-{offset}-{index}-{record.uid}{self.positions.suffix(number)}",
+            account_id=row[Alert.ACCOUNT] & (2**64 - 1),
+            metric_code=record.schema.code,
+            threshold_code=threshold.code,
+            threshold_value=threshold.value,
+            period_start_ns=row[Alert.PERIOD_START],
+            period_end_ns=row[Alert.PERIOD_END],
+            value_at_cross=data[8 * Alert.VALUE_LO : 8 * Alert.VALUE_HI + 8],
+            first_multiple=first_multiple,
+            last_multiple=last_multiple,
+            triggered_at_ns=row[Alert.APPEND_NS],
+            event_offset=offset,
+            partition=self.files.partition,
+            position=self.positions.position(number),
+            standing=standing,
+            cap_label=label,
+            runs_out_ns=runs_out_ns,
+        )
+
+
+def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
+    """Return the mark of a feature's alert as a threshold, and `AlertRecord.standing`.
+
+    The core's `record_feature_alert` has the row.
+    """
+    mark = row[Alert.FIRST_MULTIPLE_LO]
+    included, left = (
+        UNLIMITED if amount == limits.VALUE_MAX else amount
+        for amount in row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
+    )
+    if row[Alert.METRIC] >> 32 == _PACE:
+        return AlertThreshold(code=PACE_CODE, value=included), (included, left)
+    if row[Alert.METRIC] >> 32 == _BELOW:
+        return AlertThreshold(code=BELOW_CODE, value=mark), (included, left)
+    return AlertThreshold(code=f"{mark}%", value=min(-(-mark * included // 100), limits.VALUE_MAX)), (
+        included,
+        left,
+    )
+
+
+def _both(one: npt.NDArray[np.bool_] | None, other: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+    """Return where both masks are true; None is true everywhere."""
+    return other if one is None else one & other

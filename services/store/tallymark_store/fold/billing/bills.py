@@ -1,0 +1,207 @@
+"""The fold's state for bills, and how log records change it (ADR 36)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any, Final, TypeVar
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.messages import (
+    AdjustmentDetails,
+    BillsAdjust,
+    BillsChange,
+    BillsWatch,
+    ClosingEnd,
+    Mark,
+    PlanLine,
+    Settlement,
+)
+from tallymark_protocol.periods.bill_periods import month_bounds, month_name
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.billing.adjustments import Adjustments
+from tallymark_store.fold.billing.bill_pages import encoded_bills
+from tallymark_store.fold.billing.closed_bills import ENTRY, ClosedBills
+from tallymark_store.fold.billing.correction_steps import ClosedPage, LinesFinal, ShedBills, Step
+from tallymark_store.fold.billing.review_flags import Marks
+from tallymark_store.fold.billing.stale_levels import LevelMarks
+from tallymark_store.fold.month_records import MonthRecords
+
+T = TypeVar("T")
+
+_LONGEST_NS: Final = 35 * DAY_NS  # of a line
+
+
+class Awaited(msgspec.Struct, frozen=True, array_like=True):
+    """Corrected events of sealed periods, whose adjustment waits until their line is closed or sealed: later events may outdo them."""
+
+    uid: int  # of the metric
+    last_ns: int  # the time of the last event
+    mark: Mark  # since the first event whose line is open
+
+
+class Bills(msgspec.Struct):
+    """What a fold keeps of bills in memory.
+
+    `Corrections.adjustments` has the adjustments that these ids name.
+    """
+
+    closed: ClosedBills = msgspec.field(default_factory=ClosedBills)
+    marks: Marks = msgspec.field(default_factory=Marks)
+    details: dict[str, AdjustmentDetails] = {}  # by id, of the adjustments that reviews have made
+    settled: dict[str, tuple[int, int]] = {}  # by id: the account and the end of the bill that has settled it
+    levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
+    # From rules 13 on:
+    differences: dict[str, list[PlanLine]] = {}  # by id, the plan lines of adjustments
+    awaited: dict[int, list[Awaited]] = {}  # by account
+
+    def take(
+        self,
+        change: BillsChange | ClosedPage | LinesFinal | ShedBills,
+        adjustments: Adjustments,
+        records: MonthRecords,
+        place: tuple[int, int],
+        append_ns: int,
+    ) -> None:
+        """Take in a record. `place` is its partition and its offset."""
+        marks, offset = self.marks, place[1]
+        if isinstance(change, BillsWatch):
+            marks.until_ns = max(marks.until_ns, change.until_ns)
+        elif isinstance(change, ClosedPage):
+            self._take_page(change, adjustments, records, append_ns)
+            self._mark_again(change, [account for account, _ in change.bills], change.as_of, offset)
+        elif isinstance(change, ClosingEnd):
+            self._mark_again(change, list(marks.accounts), change.began, offset)
+            if adjustments.has_records:
+                marks.forget(change.began)
+                change = msgspec.structs.replace(change, joined=[])
+            self.closed.add_closing(change, append_ns)
+        elif isinstance(change, BillsAdjust):
+            marks.note_review(change.accounts, offset)
+            for made in change.adjustments if adjustments.has_records else ():
+                marks.note_adjustment(made.change.account_id, change.as_of, offset)
+            adjustments.add(change.adjustments, place, append_ns)
+        elif isinstance(change, LinesFinal):
+            for line in change.lines:
+                self._take_final_line(*line, offset)
+        elif isinstance(change, ShedBills):
+            self.closed.shed(change.pages, records)
+            adjustments.shed(change.adjustments)
+        else:
+            marks.clear(change, offset)
+
+    def _take_final_line(self, account: int, uid: int, end_ns: int, offset: int) -> None:
+        left = []
+        for one in self.awaited.pop(account, ()):
+            if one.uid != uid or one.mark.since_ns >= end_ns:
+                left.append(one)
+                continue
+            self.marks.mark(account, one.mark, offset)
+            if one.last_ns >= end_ns:
+                left.append(Awaited(uid, one.last_ns, msgspec.structs.replace(one.mark, since_ns=end_ns)))
+        if left:
+            self.awaited[account] = left
+
+    def _take_page(
+        self, change: ClosedPage, adjustments: Adjustments, records: MonthRecords, append_ns: int
+    ) -> None:
+        page = msgspec.structs.replace(change.page, closed_ns=append_ns)
+        if change.bills and adjustments.has_records:
+            self.closed.add(change.month, encoded_bills(page), records)
+        elif change.bills:
+            self.closed.add_page(change.month, change.bills, page)
+        bills: dict[str, tuple[int, int]] = {}
+        for name, account, end_ns in change.settled:
+            bills.setdefault(name, (account, end_ns))
+        adjustments.settle(bills, Settlement("bill", month_name(change.month)), append_ns)
+
+    def _mark_again(
+        self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
+    ) -> None:
+        """Mark what may have changed between the read of bills and their closing.
+
+        Of joined accounts, that isn't known here.
+        """
+        since_ns = max(month_bounds(change.month).start_ns - _LONGEST_NS, 0)
+        self.marks.mark_again([None, *accounts], as_of, since_ns, offset)
+        for account in change.joined:
+            self.marks.mark(account, Mark(since_ns, TIME_END_NS), offset, is_effect=True)
+
+    def take_step(self, step: Step, offset: int, until_ns: int) -> None:
+        """Mark the accounts of a correction's step, if it reaches into closed lines.
+
+        `until_ns` as in `Marks.mark`.
+        """
+        for account, uid, first_ns, last_ns in step.awaited:
+            mark = Mark(first_ns, first_ns, True, step.terms.name, step.is_revert)
+            self.awaited.setdefault(account, []).append(Awaited(uid, last_ns, mark))
+        if step.times is None:
+            return
+        since_ns, deferred = step.times[0], set(step.deferred)
+        for account in sorted(deferred.union(step.accounts) if since_ns < self.marks.until_ns else deferred):
+            mark = Mark(since_ns, since_ns, account in deferred, step.terms.name, step.is_revert)
+            self.marks.mark(account, mark, offset, until_ns=until_ns)
+
+    def erase(self, accounts: Collection[int]) -> None:
+        """Replace what may name some erased customers."""
+        self.closed.erase(accounts)
+        self.marks.erase(accounts)
+        for account in self.awaited.keys() & accounts:
+            self.awaited[account] = [
+                Awaited(one.uid, one.last_ns, Mark(one.mark.since_ns, one.mark.changed_ns, is_sealed=True))
+                for one in self.awaited[account]
+            ]
+
+    def share(
+        self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
+    ) -> Bills:
+        """Return the bills of some accounts, whose adjustments have some ids.
+
+        `is_own` says of each account whether it is one of them.
+        """
+
+        def own(by_account: dict[int, T]) -> dict[int, T]:
+            accounts = np.fromiter(by_account, np.uint64, len(by_account))
+            return {account: by_account[account] for account in accounts[is_own(accounts)].tolist()}
+
+        def named(by_id: dict[str, T]) -> dict[str, T]:
+            return {name: one for name, one in by_id.items() if name in ids}
+
+        levels = self.levels
+        return Bills(
+            self.closed.share(is_own, own(self.closed.ends)),
+            msgspec.structs.replace(self.marks, accounts=own(self.marks.accounts), ends=own(self.marks.ends)),
+            named(self.details),
+            named(self.settled),
+            LevelMarks(levels.metrics, own(levels.accounts), levels.loads, levels.latest_ns),
+            named(self.differences),
+            own(self.awaited),
+        )
+
+    def encoded(self) -> bytes:
+        """Return the state for a checkpoint and a digest; nothing where there is none."""
+        others = self.details, self.levels.metrics, self.awaited, self.closed.ends
+        if self.marks == Marks() and not any(others):
+            return b""
+        fields = _fields(self, ("differences", "awaited"))
+        fields["closed"] = _fields(self.closed, ("spans", "ends"))
+        fields["marks"] = _fields(self.marks, ("ends", "forgotten"))
+        return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
+
+    @classmethod
+    def decoded(cls, data: bytes) -> Bills:
+        """Return the state that `encoded` has written. Raises ValueError."""
+        return msgspec.msgpack.decode(data, type=cls, dec_hook=_entries_of) if data else cls()
+
+
+def _fields(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
+    """Return the fields of some state, without the empty ones of rules 13: a replica of an older release has the same digest."""
+    fields = msgspec.structs.asdict(state)
+    return {name: value for name, value in fields.items() if value or name not in later}
+
+
+def _entries_of(_kind: Any, data: bytes) -> npt.NDArray[Any]:
+    return np.frombuffer(data, ENTRY)

@@ -1,0 +1,244 @@
+"""Knows which of a partition's bills are closed, without reading a file.
+
+The bills themselves are month records. A bill without lines or adjustments isn't stored: the end of a closing
+stands for all such bills, and for the stored bills that it covers. Other stored bills are known by their
+spans of time. An account's adjacent spans are merged, so closing single accounts month after month takes no
+more memory.
+
+A log of rules 12 has no month records. Its bills stay in memory as the pages that the log has, until the
+leader has them shed.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.messages import ClosingEnd
+from tallymark_protocol.periods.account_months import MARGIN_NS, AccountMonths
+from tallymark_protocol.periods.bill_periods import (
+    FIRST_MONTH,
+    BillPeriod,
+    bill_periods,
+    month_bounds,
+    month_number,
+    month_spec,
+)
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.billing.bill_pages import EncodedBill, Page, encoded_bills, with_texts_of
+from tallymark_store.fold.month_records import MonthRecords, RecordKind
+
+Rows = npt.NDArray[Any]  # in the order of their accounts
+Mask = npt.NDArray[np.bool_]
+
+ENTRY: Final = np.dtype([("account", "<u8"), ("end_ns", "<i8"), ("page", "<u4"), ("position", "<u4")])
+_SPAN: Final = np.dtype([("account", "<u8"), ("start_ns", "<i8"), ("end_ns", "<i8"), ("month", "<i8")])
+_SEVERAL_MONTHS: Final = -1  # as the month of a span
+_NO_ENTRIES: Final[Rows] = np.zeros(0, ENTRY)
+
+
+class Closing(msgspec.Struct, frozen=True, array_like=True):
+    """A closing that has come to its end."""
+
+    end: ClosingEnd
+    closed_ns: int
+
+    def covers(self, account: int, bill: BillPeriod) -> bool:
+        """Return whether the closing has closed a bill of its month."""
+        has_ended = bill.end_ns <= self.end.ended_ns if bill.is_bounded else self.end.has_calendar
+        return has_ended and account not in self.end.skipped
+
+    def includes(self, other: ClosingEnd) -> bool:
+        """Return whether another closing of the month would close no further bill."""
+        end = self.end
+        is_over = end.ended_ns >= min(other.ended_ns, month_bounds(end.month).end_ns + MARGIN_NS)
+        return is_over and end.has_calendar >= other.has_calendar and set(end.skipped) <= set(other.skipped)
+
+
+class ClosedBills(msgspec.Struct):
+    """The closed bills of a fold. Arrays and pages are replaced, and never changed."""
+
+    pages: list[Page] = []  # of rules 12
+    entries: dict[int, Rows] = {}  # ENTRY, by month: the bills of `pages`
+    closings: dict[int, list[Closing]] = {}  # by month
+    # From rules 13 on:
+    spans: bytes = b""  # _SPAN: the bills in month records that no closing covers
+    # By account: the end of its last bill or adjusted line in month records.
+    ends: dict[int, int] = {}
+
+    # ------------------------------------------------------------ changes
+
+    def add(self, month: int, bills: Sequence[EncodedBill], records: MonthRecords) -> None:
+        """Store bills as month records."""
+        named = [bill for bill in bills if bill.texts]
+        records.add_many(
+            RecordKind.BILL, month, [one.account for one in bills], [one.record for one in bills]
+        )
+        records.add_many(
+            RecordKind.BILL_TEXTS, month, [one.account for one in named], [one.texts for one in named]
+        )
+        for bill in bills:
+            self.note_end(bill.account, bill.end_ns)
+        new = np.array([(bill.account, bill.start_ns, bill.end_ns, month) for bill in bills], _SPAN)
+        for closing in self.closings.get(month, ()):
+            new = _uncovered(new, closing.end)
+        if len(new):
+            spans = np.frombuffer(self.spans, _SPAN)
+            near = _between(spans, int(new["account"].min()), int(new["account"].max()))
+            merged = _merged(np.concatenate((spans[near], new)))
+            self.spans = b"".join((spans[: near.start].data, merged.data, spans[near.stop :].data))
+
+    def note_end(self, account: int, end_ns: int) -> None:
+        """Note that month records have a bill or an adjusted line."""
+        self.ends[account] = max(self.ends.get(account, 0), end_ns)
+
+    def add_closing(self, end: ClosingEnd, append_ns: int) -> None:
+        """Take the end of a closing."""
+        self.closings[end.month] = [*self.closings.get(end.month, ()), Closing(end, append_ns)]
+        self.spans = _uncovered(np.frombuffer(self.spans, _SPAN), end).tobytes()
+
+    def share(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
+        """Return the bills of some accounts, which have some `ends`.
+
+        `is_own` says of each account whether it is one of them.
+        """
+        entries = {month: own[is_own(own["account"].copy())] for month, own in self.entries.items()}
+        everything = np.concatenate([_NO_ENTRIES, *entries.values()])
+        accounts, used = set(everything["account"].tolist()), set(everything["page"].tolist())
+        pages = [
+            with_texts_of(page, accounts.__contains__) if number in used else Page(b"", b"")
+            for number, page in enumerate(self.pages)
+        ]
+        spans = np.frombuffer(self.spans, _SPAN)
+        spans = spans[is_own(spans["account"].copy())]
+        return ClosedBills(pages, entries, dict(self.closings), spans.tobytes(), ends)
+
+    # ------------------------------------------------------------ which bills are closed
+
+    def months(self, records: MonthRecords) -> list[int]:
+        """Return the months with closed bills, ascending."""
+        return sorted({*self.entries, *self.closings, *records.months(RecordKind.BILL)})
+
+    def empty_since(self, account: int, bill: BillPeriod) -> int:
+        """Return when a bill that isn't stored was closed; 0: it is open."""
+        closings = self.closings.get(bill.month, ())
+        return next((one.closed_ns for one in closings if one.covers(account, bill)), 0)
+
+    def is_closed(self, account: int, bill: BillPeriod) -> bool:
+        """Return whether a bill is closed."""
+        is_covered = bill.month in self.closings and bool(self.empty_since(account, bill))
+        return is_covered or self.is_listed(account, bill.month, bill.end_ns)
+
+    def is_listed(self, account: int, month: int, end_ns: int) -> bool:
+        """Return whether a span or an entry has a bill.
+
+        Other bills are closed only if a closing covers them.
+        """
+        if end_ns <= self.ends.get(account, 0) and any(
+            start < end_ns <= end for _, start, end, _ in self._spans_of(account)
+        ):
+            return True
+        return month in self.entries and end_ns in self.between(month, account, account)["end_ns"].tolist()
+
+    def _spans_of(self, account: int) -> list[tuple[int, int, int, int]]:
+        spans = np.frombuffer(self.spans, _SPAN)
+        found: list[tuple[int, int, int, int]] = spans[_between(spans, account, account)].tolist()
+        return found
+
+    def periods(self, account: int, months: AccountMonths) -> Iterator[BillPeriod]:
+        """Yield an account's closed bills, the latest first."""
+        named = {
+            *self.closings,
+            *(month for month in self.entries if len(self.between(month, account, account))),
+        }
+        for _, start_ns, end_ns, _ in self._spans_of(account):
+            first = max(month_number(start_ns - MARGIN_NS), FIRST_MONTH)
+            named.update(range(first, month_number(end_ns + MARGIN_NS) + 1))
+        for month in sorted(named, reverse=True):
+            for bill in reversed(bill_periods(months, month_spec(month), TIME_END_NS - 1)):
+                if self.is_closed(account, bill):
+                    yield bill
+
+    def stored_until(self, account: int) -> int:
+        """Return the end of an account's last stored bill, or of a later line that a month record adjusts; 0: it has none."""
+        in_pages = (self.between(month, account, account)["end_ns"].tolist() for month in self.entries)
+        return max([self.ends.get(account, 0), *(end_ns for ends in in_pages for end_ns in map(int, ends))])
+
+    # ------------------------------------------------------------ the pages of rules 12
+
+    def add_page(self, month: int, bills: Sequence[tuple[int, int]], page: Page) -> None:
+        """Keep a page in memory. `bills` has the account and the end of each of its bills."""
+        new = np.array([(*bill, len(self.pages), place) for place, bill in enumerate(bills)], ENTRY)
+        new, known = new[new["account"].argsort(kind="stable")], self.entries.get(month, _NO_ENTRIES)
+        self.entries[month] = np.insert(
+            known, known["account"].searchsorted(new["account"], side="right"), new
+        )
+        self.pages.append(page)
+
+    def between(self, month: int, first: int, last: int) -> Rows:
+        """Return the entries of the accounts from one to another, both included."""
+        entries = self.entries.get(month, _NO_ENTRIES)
+        return entries[_between(entries, first, last)]
+
+    def erase(self, accounts: Collection[int]) -> None:
+        """Forget the values of free dimensions that pages have of some accounts."""
+        numbers = {
+            number
+            for month in self.entries
+            for account in accounts
+            for number in self.between(month, account, account)["page"].tolist()
+        }
+        for number in numbers:
+            self.pages[number] = with_texts_of(self.pages[number], lambda account: account not in accounts)
+
+    def shed(self, count: int, records: MonthRecords) -> None:
+        """Turn the last pages into month records."""
+        kept = max(len(self.pages) - count, 0)
+        for month, entries in list(self.entries.items()):
+            is_shed = entries["page"] >= kept
+            if is_shed.any():
+                shed, self.entries[month] = entries[is_shed], entries[~is_shed]
+                pages = {
+                    one: encoded_bills(self.pages[one]) for one in sorted_distinct(shed["page"]).tolist()
+                }
+                self.add(month, [pages[page][position] for *_, page, position in shed.tolist()], records)
+            if not len(self.entries[month]):
+                del self.entries[month]
+        del self.pages[kept:]
+
+
+def _between(rows: Rows, first: int, last: int) -> slice:
+    """Return the rows of the accounts from one to another, both included.
+
+    `searchsorted` would copy a column.
+    """
+    key = rows["account"].item
+    low = bisect.bisect_left(range(len(rows)), first, key=key)
+    return slice(low, bisect.bisect_right(range(len(rows)), last, low, key=key))
+
+
+def _uncovered(spans: Rows, end: ClosingEnd) -> Rows:
+    """Return spans without those that a closing covers, whether or not a billing day has ended their bills."""
+    is_covered = (spans["month"] == end.month) & (spans["end_ns"] <= end.ended_ns) & end.has_calendar
+    is_covered &= ~np.isin(spans["account"], np.array(end.skipped, np.uint64))
+    found: Rows = spans[~is_covered]
+    return found
+
+
+def _merged(spans: Rows) -> Rows:
+    """Return spans in order, with one for each run of adjacent spans of an account."""
+    spans = spans[np.lexsort((spans["start_ns"], spans["account"]))]
+    follows = (spans["account"][1:] == spans["account"][:-1]) & (
+        spans["start_ns"][1:] == spans["end_ns"][:-1]
+    )
+    found: Rows = spans[np.concatenate(([True], ~follows))]
+    lasts = spans[np.concatenate((~follows, [True]))]
+    found["end_ns"] = lasts["end_ns"]
+    found["month"][found["month"] != lasts["month"]] = _SEVERAL_MONTHS
+    return found

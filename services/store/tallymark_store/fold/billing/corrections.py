@@ -1,0 +1,235 @@
+"""Tracks a partition's corrections, the events that they removed, and the adjustments to sealed totals.
+
+Cells exclude the events in `Corrections.out`, and scans skip them, so the cost of a read doesn't depend on
+the number of corrections. An event of a sealed period is never added to or removed from `out`: an adjustment
+records the change instead.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Container, Iterable, Iterator
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.messages import AdjustmentInfo, Amendment, CorrectionTerms, EventChoice
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.billing.correction_steps import Ints, SealedValue, Step, unpacked
+from tallymark_store.fold.erased_accounts import ERASED_TEXT
+
+NO_OFFSETS: Final[Ints] = np.zeros(0, np.int64)
+
+
+class Correction(msgspec.Struct, frozen=True):
+    """A correction in one partition. The fields without a comment are the sums of those of its steps."""
+
+    uid: int
+    terms: CorrectionTerms
+    created_ns: int
+    reverted_ns: int = 0  # 0: no revert has begun
+    steps: int = 0  # how many it has had
+    is_finished: bool = False  # whether the last step has come, of the correction or of its revert
+    uids: tuple[int, ...] = ()
+    times: tuple[int, int] | None = None
+    accounts: dict[int, int] = {}
+    covered: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending
+    values: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # flat
+    due: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending
+    replaced: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # flat
+    kept_out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending
+
+    @property
+    def sealed_values(self) -> Ints:
+        """`values` as a table."""
+        return self.values.reshape(-1, SealedValue.WORDS)
+
+    @property
+    def pairs(self) -> Ints:
+        """`replaced` as a table, without the events whose replacement was refused."""
+        pairs = self.replaced.reshape(-1, 2)
+        found: Ints = pairs[pairs[:, 1] >= 0]
+        return found
+
+    @property
+    def refused(self) -> int:
+        """The number of covered events whose replacement was refused, and for which no adjustment stands."""
+        pairs = self.replaced.reshape(-1, 2)
+        return len(np.setdiff1d(pairs[pairs[:, 1] < 0, 0], self.sealed_values[:, SealedValue.OFFSET]))
+
+    def after(self, step: Step, append_ns: int) -> Correction:
+        """Return the correction after a step."""
+        covered, values = unpacked(step.covered), unpacked(step.values, SealedValue.WORDS)
+        replaced, own = unpacked(step.replaced, 2), self.sealed_values
+        if step.is_revert:
+            covered = without(self.covered, covered)
+            values = own[~np.isin(own[:, SealedValue.OFFSET], values[:, SealedValue.OFFSET])]
+        else:
+            covered, values = merged(self.covered, covered), np.concatenate((own, values))
+        times = [time for known in (self.times, step.times) for time in known or ()]
+        return msgspec.structs.replace(
+            self,
+            reverted_ns=self.reverted_ns or (append_ns if step.is_revert else 0),
+            steps=self.steps + 1,
+            is_finished=step.is_last,
+            uids=tuple(sorted({*self.uids, *step.uids})),
+            times=(min(times), max(times)) if times else None,
+            accounts=self.accounts if step.is_revert else self.accounts | step.accounts,
+            covered=covered,
+            values=values.reshape(-1),
+            due=without(merged(self.due, unpacked(step.due)), replaced[:, 0]),
+            replaced=np.concatenate((self.replaced, replaced.reshape(-1))),
+            kept_out=merged(self.kept_out, unpacked(step.kept_out)),
+        )
+
+
+class Corrections(msgspec.Struct, dict=True):
+    """The corrections of a fold.
+
+    Arrays and corrections are replaced, and never changed: a thread may keep reading them.
+    """
+
+    by_name: dict[tuple[int, str], Correction] = {}  # by the metric's uid and the name; the oldest first
+    out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending offsets
+    # By id, each with its metric's uid; the oldest first. `adjustments.Adjustments` adds and removes them.
+    adjustments: dict[str, tuple[int, AdjustmentInfo]] = {}
+    # By account, uid of a feature and start of a month: the overage and credits that were given back for
+    # events of forgotten windows.
+    refunded: dict[tuple[int, int, int], int] = {}
+
+    def __iter__(self) -> Iterator[Correction]:
+        return iter(self.by_name.values())
+
+    @cached_property
+    def adjustment_ids(self) -> dict[int, list[str]]:
+        """By account the keys of `adjustments`, the oldest first."""
+        found: dict[int, list[str]] = {}
+        for name, (_, one) in self.adjustments.items():
+            found.setdefault(one.change.account_id, []).append(name)
+        return found
+
+    def as_now(self) -> Corrections:
+        """Return `by_name` and `out` as they are now, for a read that takes long."""
+        return Corrections(dict(self.by_name), self.out)
+
+    def take_step(self, step: Step, append_ns: int) -> None:
+        """Take in the record of a step."""
+        key = step.uid, step.terms.name
+        known = self.by_name.get(key) or Correction(step.uid, step.terms, append_ns)
+        self.by_name[key] = known.after(step, append_ns)
+        self.out = without(merged(self.out, unpacked(step.taken_out)), unpacked(step.put_back))
+        for account, feature, month, amount in step.refunds:
+            if left := self.refunded.pop((account, feature, month), 0) + amount:
+                self.refunded[account, feature, month] = left
+
+    def erase(self, accounts: Container[int]) -> None:
+        """Take all texts out of the corrections that were made for some erased accounts.
+
+        Their events stay out.
+        """
+        names: dict[tuple[int, str], str] = {}
+        by_name, taken = {}, set(self.by_name)
+        for number, (key, correction) in enumerate(self.by_name.items()):
+            terms, choice = correction.terms, correction.terms.choice
+            name = terms.name
+            if choice.account_id in accounts:
+                # A move leaves a partition only some corrections, so a name of a later place may be taken.
+                free = (f"{ERASED_TEXT}.{later}" for later in itertools.count(number))
+                name = names[key] = next(
+                    one for one in free if one == terms.name or (correction.uid, one) not in taken
+                )
+                taken.add((correction.uid, name))
+                bare = EventChoice(choice.start_ns, choice.end_ns, choice.account_id)
+                amendment = (
+                    None
+                    if terms.amendment is None
+                    else Amendment(terms.amendment.value, terms.amendment.factor)
+                )
+                terms = CorrectionTerms(terms.metric_code, bare, amendment, name, until=terms.until)
+            by_name[correction.uid, name] = (
+                msgspec.structs.replace(correction, terms=terms, due=NO_OFFSETS)
+                if key in names
+                else correction
+            )
+        self.by_name = by_name
+        renamed = {old: new for (_, old), new in names.items()}
+        for name, (uid, one) in self.adjustments.items():
+            if one.change.account_id in accounts:
+                self.adjustments[name] = (
+                    uid,
+                    msgspec.structs.replace(one, correction=renamed.get(one.correction, one.correction)),
+                )
+
+    def causes(self, offsets: Ints) -> dict[int, tuple[str, int]]:
+        """Return for the events that are out, by offset, the name of a correction, and the offset of the event in their place or -1."""
+        offsets = offsets[are_among(offsets, self.out)]
+        if not len(offsets):
+            return {}
+        # An event of a sealed period stays out when its correction is reverted.
+        found = dict.fromkeys(offsets.tolist(), ("a reverted correction", -1))
+        for correction in self:
+            is_cause = are_among(offsets, correction.covered) | are_among(offsets, correction.kept_out)
+            found |= dict.fromkeys(offsets[is_cause].tolist(), (correction.terms.name, -1))
+        amending = [correction for correction in self if len(correction.replaced)]
+        parents = np.concatenate([NO_OFFSETS.reshape(0, 2), *(correction.pairs for correction in amending)])
+        parents = parents[parents[:, 1].argsort()]
+        # The newest event of a correction in force stands for all that it descends from.
+        for correction in amending:
+            pairs = NO_OFFSETS.reshape(0, 2) if correction.reverted_ns else correction.pairs[::-1]
+            while len(pairs):
+                found |= {
+                    old: (correction.terms.name, new)
+                    for old, new in pairs[np.isin(pairs[:, 0], offsets)].tolist()
+                }
+                pairs = pairs[are_among(pairs[:, 0], parents[:, 1])]
+                earlier = parents[parents[:, 1].searchsorted(pairs[:, 0]), 0]
+                pairs = np.column_stack((earlier, pairs[:, 1]))[earlier < pairs[:, 0]]
+        return found
+
+    def encoded(self) -> bytes:
+        """Return the state for a checkpoint and a digest; nothing where no correction has left anything."""
+        has_state = self.by_name or self.adjustments or self.refunded or len(self.out)
+        return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if has_state else b""
+
+    @classmethod
+    def decoded(cls, data: bytes) -> Corrections:
+        """Return the state that `encoded` has written. Raises ValueError."""
+        return msgspec.msgpack.decode(data, type=cls, dec_hook=_numbers_of) if data else cls()
+
+
+def wanted_out(corrections: Iterable[Correction]) -> Ints:
+    """Return the ascending offsets of the events that some correction keeps from counting, in sealed periods too."""
+    return np.unique(
+        np.concatenate([NO_OFFSETS, *(part for one in corrections for part in (one.covered, one.kept_out))])
+    )
+
+
+def are_among(offsets: Ints, ascending: Ints) -> npt.NDArray[np.bool_]:
+    """Return for each offset whether a sorted array has it."""
+    if not len(ascending):
+        return np.zeros(len(offsets), np.bool_)
+    found: npt.NDArray[np.bool_] = ascending.take(ascending.searchsorted(offsets), mode="clip") == offsets
+    return found
+
+
+def merged(ascending: Ints, more: Ints) -> Ints:
+    """Return a sorted array with further offsets."""
+    more = sorted_distinct(more[~are_among(more, ascending)])
+    return np.insert(ascending, ascending.searchsorted(more), more) if len(more) else ascending
+
+
+def without(ascending: Ints, offsets: Ints) -> Ints:
+    """Return a sorted array without some offsets."""
+    offsets = offsets[are_among(offsets, ascending)]
+    return np.delete(ascending, ascending.searchsorted(offsets)) if len(offsets) else ascending
+
+
+def _bytes_of(numbers: Ints) -> bytes:
+    return numbers.astype("<i8").tobytes()
+
+
+def _numbers_of(_kind: Any, data: bytes) -> Ints:
+    return np.frombuffer(data, "<i8")

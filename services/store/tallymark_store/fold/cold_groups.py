@@ -1,0 +1,121 @@
+"""Spills cold cells and sets from memory to files.
+
+`checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and
+`collect_sets` copy the units below the cutoff into a piece, a thread writes the piece to a file for each
+month, `FoldState.add_file` registers the files, and `evict` removes the units that didn't change in the
+meantime. The core reloads a unit when an event needs it: see `FoldState.bring_back`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Counters, Cut
+from tallymark_core.library import core
+from tallymark_store.fold.files.cell_files import UNIT_RECORDS_MAX, Piece
+from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.state import HELD
+from tallymark_store.fold.tables.cells import FREE
+
+Ints = npt.NDArray[np.int64]
+
+_ENTRIES_AT_ONCE = 1 << 18  # entries of sets, read at once
+_NO_SIZES: npt.NDArray[np.int32] = np.zeros(0, dtype=np.int32)
+_SAMPLE = 4_096  # cells in the sample that tells how old the coldest cells are
+_HIGHEST = 2**63 - 1
+
+
+def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
+    """Return a cut for `Piece` with which about this fraction of the cells leaves memory."""
+    live = int(fold.state.counters[Counters.CELLS] - fold.state.counters[Counters.FREE_CELLS])
+    cut = _nothing(log_time_ns)
+    sample = np.arange(0, fold.state.cell_rows, max(1, fold.state.cell_rows // _SAMPLE), dtype=np.int64)
+    if not live or not len(sample):
+        return cut
+    ends, touched = np.empty_like(sample), np.zeros_like(sample)
+    core.ends_of_cells(
+        fold.state.arrays.native, fold.schemas.arrays.native, sample, len(sample), ends, touched
+    )
+    is_over, is_open = (ends >= 0) & (ends <= log_time_ns), ends > log_time_ns
+    total = np.count_nonzero(fold.state.cells.array[sample, Cell.KEY] != FREE)
+    wanted = math.ceil(fraction * total)
+    over = np.sort(touched[is_over])
+    if wanted <= len(over) and fraction < 1.0:
+        cut[Cut.OVER] = over[max(wanted - 1, 0)] + 1 if len(over) else 0
+        return cut
+    cut[Cut.OVER] = _HIGHEST
+    still_open = np.sort(touched[is_open])
+    wanted = min(wanted - len(over), len(still_open))
+    if wanted > 0:
+        cut[Cut.OPEN] = still_open[wanted - 1] + 1
+    if fraction >= 1.0:
+        cut[Cut.OPEN] = _HIGHEST
+    return cut
+
+
+def all_that_is_over(log_time_ns: int) -> Ints:
+    """Return the cut with which all periods and days leave memory that have ended."""
+    cut = _nothing(log_time_ns)
+    cut[Cut.OVER] = _HIGHEST
+    return cut
+
+
+def _nothing(log_time_ns: int) -> Ints:
+    cut = np.zeros(Cut.WORDS, dtype=np.int64)
+    cut[Cut.LOG_TIME] = log_time_ns
+    return cut
+
+
+def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
+    """Count the entries of each set by the row of its cell, in steps. Every step yields the same array."""
+    sizes = np.zeros(fold.state.cell_rows, dtype=np.int32)
+    yield sizes
+    for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
+        end = min(first + _ENTRIES_AT_ONCE, fold.state.member_rows)
+        core.count_set_entries(fold.state.arrays.native, first, end, sizes, len(sizes))
+        yield sizes
+
+
+def collect(fold: Fold, piece: Piece, first: int, end: int, sizes: npt.NDArray[np.int32] = _NO_SIZES) -> int:
+    """Copy the cold units that begin in the rows [first, end) to a piece; `cell_rows` is the largest `end`.
+
+    Return the row to go on with, which is before `end` if the piece is full. The sets in `sizes`, which
+    `set_sizes` has counted, go too: call `collect_sets` for them afterwards.
+    """
+    sizes = sizes[: len(piece.set_units)]
+    counts = np.array([piece.record_count, piece.unit_count], dtype=np.int64)
+    row = core.collect_units(
+        fold.state.arrays.native, fold.schemas.arrays.native, first, min(end, fold.state.cell_rows), piece.cut, piece.records,
+        len(piece.records), piece.units, len(piece.units), UNIT_RECORDS_MAX, sizes, len(sizes), piece.set_units,
+        counts,
+    )  # fmt: skip
+    piece.record_count, piece.unit_count = counts.tolist()
+    return row
+
+
+def collect_sets(fold: Fold, piece: Piece) -> Iterator[None]:
+    """Copy the entries of a piece's sets, in steps."""
+    if not piece.set_units.any():
+        return
+    for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
+        core.copy_set_entries(
+            fold.state.arrays.native, first, min(first + _ENTRIES_AT_ONCE, fold.state.member_rows), piece.set_units,
+            len(piece.set_units), piece.units, piece.records, piece.entry_rows,
+        )  # fmt: skip
+        yield
+
+
+def evict(fold: Fold, piece: Piece, first: int, end: int) -> int:
+    """Remove from memory those units [first, end) of a written piece that are unchanged. Return how many."""
+    assert not fold.state.held, HELD
+    evicted = core.evict_units(
+        fold.state.arrays.native, fold.schemas.arrays.native, piece.units, first, min(end, piece.unit_count), piece.records,
+        piece.entry_rows,
+    )  # fmt: skip
+    fold.state.cell_index.check()
+    fold.state.member_index.check()
+    return evicted

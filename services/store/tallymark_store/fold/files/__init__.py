@@ -1,0 +1,1 @@
+"""The formats of the immutable files that hold spilled cells, alert records and month records."""

@@ -1,0 +1,401 @@
+"""Files of spilled units: their in-memory handles, the pieces from which they are built, and scans over them.
+
+The module is pure: it reads a file from mapped bytes, and returns the buffers of a new file with their
+positions. `checkpoints.spilled_files` writes the buffers to disk, and `checkpoints` keeps a file for as long
+as anything needs it.
+
+A file's header::
+
+    0   8 bytes  magic "TMKCELLS"        40  u64      filter blocks
+    8   u32      version                 48  4 i64    lowest start of days, of periods; highest of both
+    12  u32      partition               80  u32      CRC-32C of the index
+    16  u64      records                 84  u32      CRC-32C of the filter
+    24  u64      blocks                  88  u32      CRC-32C of the header so far
+    32  u64      units
+
+The header is written last, so a file without a header is incomplete.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import google_crc32c
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Cut, Unit, UnitFile, UnitFileFigures
+from tallymark_core.library import core
+from tallymark_runtime.disk import mappings
+from tallymark_store.fold.files import cell_months
+from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS, BLOCK_WORDS
+from tallymark_store.fold.files.cell_months import UNSORTED
+from tallymark_store.fold.files.file_headers import Header, ReadBytes, SpilledFileError
+from tallymark_store.wal.errors import DamagedError
+
+Ints = npt.NDArray[np.int64]
+Bytes = npt.NDArray[np.uint8]
+
+VERSION = 1
+# Records of the largest unit: a set of 130,000 entries; larger units stay in memory.
+UNIT_RECORDS_MAX = 1 << 16
+PIECE_RECORDS = 1 << 18  # records that leave memory together: 24 MiB
+_WRITTEN_RECORDS = 1 << 17  # records packed at a time
+_CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
+_FILTER_BITS = 12  # per unit
+_HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
+_HIGHEST = 2**63 - 1
+_TABLES = [UnitFile.INDEX, UnitFile.FILTER]
+
+
+class SpilledFile:
+    """An open file of units. It is **cold** at first: it takes no memory, and none of its pages was touched.
+
+    Attributes:
+        name: the file's name.
+        data: its bytes.
+        records: the number of its records.
+        units: the number of its units.
+        file_bytes: the file's length.
+        month: the month key of all its units (`cell_months`); `UNSORTED` if they have several.
+        memory_bytes: the memory that its index and filter take.
+        row: the file's row in the table for the core.
+    """
+
+    def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
+        """Open a file by its bytes, which must stay unchanged and mapped.
+
+        `read` reads them without the mapping.
+
+        Raises:
+            SpilledFileError: the header is damaged, or belongs to another version or partition.
+        """
+        head = data if read is None else read(0, _HEADER.size)
+        records, blocks, units, filters, *starts, index_crc, filter_crc = _HEADER.unpack(
+            name, head, partition
+        )
+        index_at = BLOCK_BYTES * (1 + blocks)
+        filter_at = index_at + 24 * blocks
+        if (
+            len(data) != filter_at + 64 * filters
+            or blocks != -(-records // BLOCK_RECORDS)
+            or not blocks * filters
+        ):
+            raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
+        self.name = name
+        self.data = data
+        self.records: int = records
+        self.units: int = units
+        self.file_bytes = len(data)
+        self.memory_bytes = 0
+        self._partition = partition
+        # The index and the filter: their places, and their checksums.
+        self._tables = (index_at, filter_at, index_crc), (filter_at, len(data), filter_crc)
+        self._copies: list[list[Bytes]] = []  # of both, once the file is warm
+        self._starts: list[tuple[int, int]] = [(starts[0], starts[2]), (starts[1], starts[3])]
+        keys = {
+            cell_months.key_of(is_period, start)
+            for is_period, (first, last) in enumerate(self._starts)
+            for start in (first, last)
+            if first <= last
+        }
+        self.month = keys.pop() if len(keys) == 1 else UNSORTED
+        self.row: Ints = np.zeros(UnitFile.WORDS, dtype=np.int64)
+        self.row[UnitFile.BLOCKS] = data.ctypes.data + BLOCK_BYTES
+        self.row[UnitFile.RECORDS] = records
+        self.row[UnitFile.BLOCK_COUNT] = blocks
+        self.row[UnitFile.INDEX] = data.ctypes.data + index_at
+        self.row[UnitFile.FILTER_LINES] = filters
+        self.row[UnitFile.FIRST_START : UnitFile.FIRST_START + 4] = starts
+        assert UnitFile.LAST_START == UnitFile.FIRST_START + 2
+        if self.month != UNSORTED:
+            is_period, start, end = cell_months.bounds_of(self.month)
+            self.row[[UnitFile.MONTH_KIND, UnitFile.MONTH_START, UnitFile.MONTH_END]] = (
+                is_period + 1,
+                start,
+                end,
+            )
+
+    @property
+    def is_warm(self) -> bool:
+        """Whether index and filter are in memory, so that most look-ups of missing units read no block."""
+        return bool(self.memory_bytes)
+
+    @property
+    def mapped_index(self) -> Bytes:
+        """The index in the file, which look-ups read while the file is cold."""
+        start, end, _ = self._tables[0]
+        return self.data[start:end]
+
+    def warm_up(self) -> None:
+        """Copy index and filter to memory, in any thread.
+
+        Call `SpilledFiles.note_warm` next. Raises DamagedError.
+        """
+        if self.is_warm:
+            return
+        tables = self.data[self._tables[0][0] :]
+        mappings.load_pages([tables])
+        copies = [self.data[start:end].copy() for start, end, _ in self._tables]
+        mappings.release_pages(tables)
+        if [google_crc32c.value(one.tobytes()) for one in copies] != [crc for _, _, crc in self._tables]:
+            raise damage(self._partition, self.name)
+        self._copies.append(copies)  # two threads may come here, and the core may read either one's copies
+        self.row[[UnitFile.INDEX, UnitFile.FILTER]] = [one.ctypes.data for one in copies]
+        self.memory_bytes = len(tables)
+
+    def cooled(self) -> SpilledFile:
+        """Return the file as it was when it was opened.
+
+        A thread may still use this object's index and filter.
+        """
+        mappings.release_pages(self.data)
+        cold = copy.copy(self)
+        cold.memory_bytes, cold._copies, cold.row = 0, [], self.row.copy()
+        cold.row[[UnitFile.INDEX, UnitFile.FILTER]] = self.data.ctypes.data + self._tables[0][0], 0
+        return cold
+
+    def damage(self) -> Iterator[int]:
+        """Check the bytes that opening the file didn't check.
+
+        Yield each damaged block, -1 for sound parts.
+        """
+        yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
+        for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
+            block = core.unsound_block(self.row, first, first + _CHECKED_BLOCKS)
+            yield -1 if block < 0 else BLOCK_BYTES * (1 + block)
+        for start, end, crc in self._tables:
+            mappings.load_pages([self.data[start:end]])
+            yield -1 if google_crc32c.value(self.data[start:end].tobytes()) == crc else start
+
+    def may_have(self, is_period: int, first: int, end: int) -> bool:
+        """Return whether the file may have days, or periods, that start in [first, end)."""
+        lowest, highest = self._starts[is_period]
+        return lowest < end and first <= highest and lowest <= highest
+
+    def records_of(self, kind: int) -> tuple[int, int]:
+        """Return the range of the records of a kind. Raises DamagedError."""
+        first, end = core.first_of_kind(self.row, kind), core.first_of_kind(self.row, kind + 1)
+        if first < 0 or end < 0:
+            raise damage(self._partition, self.name)
+        return first, end
+
+
+class SpilledFiles:
+    """The files of a partition. Of several files with the same unit, the first has the newest copy.
+
+    The list begins with the files of single months, by their month keys. From the first file that breaks this
+    order on, files are **unsorted**: they are older than the others, and each look-up tries them all. Only
+    earlier releases wrote such files.
+
+    Attributes:
+        table: a row for each file, for the core.
+        memory_bytes: what filters and indexes take.
+        month_files_max: the highest number of files of one month key.
+    """
+
+    def __init__(self, partition: int, files: Sequence[SpilledFile] = ()) -> None:
+        self.partition = partition
+        self._use(list(files))
+
+    def _use(self, files: list[SpilledFile]) -> None:
+        keys: list[int] = []  # of the sorted files
+        for file in files:
+            if file.month == UNSORTED or (keys and file.month < keys[-1]):
+                break
+            keys.append(file.month)
+        self.files, self._keys = files, keys
+        self.table: Ints = np.array([file.row for file in files], dtype=np.int64).reshape(-1, UnitFile.WORDS)
+        self.table[len(keys) :, UnitFile.MONTH_KIND] = 0
+        self.memory_bytes = sum(file.memory_bytes for file in files)
+        self.month_files_max = max(Counter(keys).values(), default=0)
+
+    @property
+    def names(self) -> list[str]:
+        """The files' names, in their order."""
+        return [file.name for file in self.files]
+
+    @property
+    def unsorted(self) -> list[SpilledFile]:
+        """The unsorted files, the newest first."""
+        return self.files[len(self._keys) :]
+
+    def by_month(self) -> dict[int, list[SpilledFile]]:
+        """Return the sorted files by month key, the newest first."""
+        files = self.files[: len(self._keys)]
+        return {key: list(same) for key, same in itertools.groupby(files, lambda file: file.month)}
+
+    def overlapping(self, is_period: int, first: int, end: int) -> list[int]:
+        """Return the numbers of the files that may have days, or periods, that start in [first, end)."""
+        if not self.files or first >= end:
+            return []
+        low = bisect_left(self._keys, cell_months.key_of(is_period, first))
+        high = bisect_right(self._keys, cell_months.key_of(is_period, end - 1))
+        numbers = itertools.chain(range(low, high), range(len(self._keys), len(self.files)))
+        return [number for number in numbers if self.files[number].may_have(is_period, first, end)]
+
+    def may_have(self, is_period: int, first: int, end: int) -> bool:
+        """Return whether any file may have days, or periods, that start in [first, end)."""
+        return bool(self.overlapping(is_period, first, end))
+
+    def note_warm(self, file: SpilledFile) -> None:
+        """Have look-ups use the index and filter that `warm_up` has copied, if the file is still here."""
+        if file in self.files:
+            self.table[self.files.index(file), _TABLES] = file.row[_TABLES]
+            self.memory_bytes = sum(one.memory_bytes for one in self.files)
+
+    def add(self, file: SpilledFile) -> None:
+        """Add a new file, newer than all others."""
+        at = 0 if file.month == UNSORTED else bisect_left(self._keys, file.month)
+        self._use([*self.files[:at], file, *self.files[at:]])
+
+    def replace(self, old: Sequence[SpilledFile], new: Sequence[SpilledFile]) -> None:
+        """Replace neighbouring files by new files with their units.
+
+        New files that replace all unsorted files are listed by month.
+        """
+        at = self.files.index(old[0])
+        assert self.files[at : at + len(old)] == list(old)
+        files = [*self.files[:at], *new, *self.files[at + len(old) :]]
+        if list(old) == self.unsorted:
+            files.sort(key=lambda file: file.month)
+        self._use(files)
+
+    def damaged(self, number: int) -> DamagedError:
+        """Return the error for a damaged file."""
+        name = self.files[number].name if 0 <= number < len(self.files) else "one of its files of cells"
+        return damage(self.partition, name)
+
+
+class TotalsDamagedError(DamagedError):
+    """A file of cells or alert records is damaged. The log may still have the events that were in it."""
+
+
+def damage(partition: int, name: str) -> TotalsDamagedError:
+    """Return the error for a damaged file."""
+    return TotalsDamagedError(f"partition {partition}: {name} is damaged", partition=partition)
+
+
+class Piece:
+    """Units that are being spilled: copies of their records, unsorted."""
+
+    def __init__(self, cut: Ints, rows: int, records: int = PIECE_RECORDS) -> None:
+        """Make room for `records`.
+
+        `cut` says which units are cold, `rows` how many rows of cells may have a set.
+        """
+        assert len(cut) == Cut.WORDS
+        self.cut = cut
+        records = max(records, UNIT_RECORDS_MAX)
+        self.records: Ints = np.empty((records, Cell.WORDS), dtype=np.int64)
+        self.units: Ints = np.empty((records, Unit.WORDS), dtype=np.int64)
+        self.entry_rows: Ints = np.empty(
+            (records, 2), dtype=np.int64
+        )  # for records of sets: the rows of their entries
+        self.set_units: Ints = np.zeros(
+            rows, dtype=np.int64
+        )  # by row of a cell: the number of its unit plus one
+        self.record_count = 0
+        self.unit_count = 0
+
+    def end_of_slice(self, first: int, records: int) -> int:
+        """Return the end of a run of units from `first` on with about `records` records, at least one unit."""
+        starts = self.units[: self.unit_count, Unit.FIRST]
+        return max(int(starts.searchsorted(starts[first] + records)), first + 1)
+
+    def months(self) -> list[Ints]:
+        """Return the units, those of each month key apart."""
+        units = self.units[: self.unit_count]
+        keys = cell_months.keys_of(units[:, Unit.NAME_KIND] & 1, units[:, Unit.NAME_START])
+        order = np.argsort(keys, kind="stable")
+        return np.split(units[order], np.flatnonzero(np.diff(keys[order])) + 1)
+
+    def sorted_records(self, units: Ints | None = None) -> Iterator[Ints]:
+        """Yield the records of all units, or of one of `months`, in the order of files and in pieces."""
+        if units is None:
+            units = self.units[: self.unit_count]
+        order = np.lexsort(
+            (units[:, Unit.NAME_START], units[:, Unit.NAME_ACCOUNT].view(np.uint64), units[:, Unit.NAME_KIND])
+        )
+        out = np.empty((max(_WRITTEN_RECORDS, UNIT_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
+        count = np.empty(1, dtype=np.int64)
+        at = 0
+        while at < len(units):
+            at = core.gather_units(units, order, at, len(units), self.records, out, len(out), count)
+            yield out[: int(count[0])]
+
+
+def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Ints]:
+    """Yield the merged records of several files, the newest first, in pieces.
+
+    Raises:
+        DamagedError: a file is damaged.
+    """
+    table = np.array([file.row for file in files], dtype=np.int64)
+    cursors = np.zeros(len(files), dtype=np.int64)
+    lengths = np.full(len(files), -1, dtype=np.int64)
+    checked = np.full(len(files), -1, dtype=np.int64)
+    out = np.empty((max(_WRITTEN_RECORDS, UNIT_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
+    while True:
+        count = core.merge_units(table, len(table), cursors, lengths, checked, out, len(out))
+        if count < 0:
+            raise damage(partition, "one of the files of cells that are merged")
+        if count == 0:
+            if (cursors < table[:, UnitFile.RECORDS]).any():
+                raise damage(partition, "one of the files of cells that are merged")
+            return
+        yield out[:count]
+
+
+def encode(
+    partition: int, parts: Iterator[Ints], records_max: int, units_max: int
+) -> Iterator[tuple[int, Bytes]]:
+    """Yield the buffers of a file of sorted records, each with its place in the file.
+
+    The header comes last.
+    """
+    index: Ints = np.zeros((records_max // BLOCK_RECORDS + 1, 3), dtype=np.int64)
+    lines = np.zeros((max(1, -(-units_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)  # of the filter
+    figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)
+    figures[UnitFileFigures.LAST_KIND] = -1
+    figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 2] = _HIGHEST
+    figures[UnitFileFigures.LAST_START : UnitFileFigures.LAST_START + 2] = -_HIGHEST - 1
+    last: Ints = np.zeros((1, BLOCK_WORDS), dtype=np.int64)  # the block that isn't full yet
+    count = 0  # of the records so far
+    for records in parts:
+        first, used = divmod(count, BLOCK_RECORDS)
+        full = (used + len(records)) // BLOCK_RECORDS
+        blocks = np.empty((full + 1, BLOCK_WORDS), dtype=np.int64)
+        blocks[0] = last[0]
+        core.pack_units(records, len(records), blocks, first, figures, index, lines, len(lines))
+        count += len(records)
+        last = blocks[full:].copy()
+        yield BLOCK_BYTES * (1 + first), _raw(blocks[:full])
+    block_count, used = divmod(count, BLOCK_RECORDS)
+    if used:
+        core.seal_last_block(last, block_count, figures)
+        block_count += 1
+        yield BLOCK_BYTES * block_count, _raw(last)
+    index_bytes, filter_bytes = _raw(index[:block_count]), _raw(lines)
+    yield BLOCK_BYTES * (1 + block_count), index_bytes
+    yield BLOCK_BYTES * (1 + block_count) + len(index_bytes), filter_bytes
+    starts = figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 4].tolist()
+    checksums = [google_crc32c.value(part.tobytes()) for part in (index_bytes, filter_bytes)]
+    header = _HEADER.pack(
+        partition, count, block_count, int(figures[UnitFileFigures.UNITS]), len(lines), *starts, *checksums
+    )
+    yield 0, np.frombuffer(header.ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)
+
+
+def _raw(words: npt.NDArray[Any]) -> Bytes:
+    return words.reshape(-1).view(np.uint8)
+
+
+def file_bytes_max(records: int, units: int) -> int:
+    """Return the largest size of a file with so many records and units."""
+    return (BLOCK_BYTES + 24) * (records // BLOCK_RECORDS + 2) + 64 * (units * _FILTER_BITS // 512 + 1)

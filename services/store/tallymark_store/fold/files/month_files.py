@@ -1,0 +1,248 @@
+"""The format of month files: immutable files of one month's records, sorted by kind and account.
+
+After the header come compressed blocks, and then the index, which has a row for each block. A block holds
+records of one kind, and all records that the file has of each of its accounts.
+
+The header::
+
+    0   8 bytes  magic "TMKMONTH"        40  u64  bytes of the records
+    8   u32      version                 48  u64  digest of the records
+    12  u32      partition               56  u32  month
+    16  u64      a bit for each kind     60  u32  CRC-32C of the index
+    24  u64      blocks                  64  u32  CRC-32C of the header so far
+    32  u64      position of the index
+
+Opening a file reads only its header, so a month that nobody asks for takes no memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import google_crc32c
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol import limits
+from tallymark_protocol.periods.bill_periods import month_name
+from tallymark_runtime.disk.mappings import load_pages, release_pages
+from tallymark_store.fold.files.cell_files import TotalsDamagedError
+from tallymark_store.fold.files.file_headers import Header, SpilledFileError
+
+Bytes = npt.NDArray[np.uint8]
+Block = dict[int, list[bytes]]  # records by account, in the order of the accounts
+
+BLOCK_BYTES: Final = 16 * 1024  # of records, before compression
+_HEADER: Final = Header(b"TMKMONTH", 1, "QQQQQII")
+# The index is stored column by column, so that a search touches few pages.
+_KIND, _LAST_ACCOUNT, _ACCOUNT_COUNT, _START, _END, _CRC = range(6)
+_COLUMNS: Final = 6
+_KEY: Final = struct.Struct("<IIQ")
+_encode_block = msgspec.msgpack.Encoder().encode
+_decode_block = msgspec.msgpack.Decoder(Block).decode
+
+
+class MonthFileDamagedError(TotalsDamagedError):
+    """A month file is damaged.
+
+    Attributes:
+        file_name: of that file.
+    """
+
+    def __init__(self, partition: int, name: str, month: int) -> None:
+        super().__init__(
+            f"partition {partition}: the file {name}, with bills and balances of {month_name(month)}, is "
+            "damaged",
+            partition=partition,
+        )
+        self.file_name = name
+
+
+def digest_of_records(kind: int, month: int, account: int, records: Iterable[bytes]) -> int:
+    """Return the sum of the records' hashes. A sum doesn't depend on how records are spread over files."""
+    salt = _KEY.pack(kind, month, account)
+    return sum(
+        int.from_bytes(hashlib.blake2b(record, digest_size=8, salt=salt).digest(), "little")
+        for record in records
+    )
+
+
+class MonthFile:
+    """An open month file. Any thread may read it.
+
+    Attributes:
+        name: the file's name.
+        month: as `month_number` counts.
+        kinds: of its records, ascending.
+        record_bytes: of its records, before compression.
+        digest: the sum of `digest_of_records`.
+        file_bytes: the file's length.
+    """
+
+    def __init__(self, name: str, data: Bytes, partition: int) -> None:
+        """Open a file by its bytes, which must stay unchanged and mapped.
+
+        Raises:
+            SpilledFileError: the file is damaged, or belongs to another version or partition.
+        """
+        kinds, blocks, index_at, record_bytes, digest, month, index_crc = _HEADER.unpack(
+            name, data, partition
+        )
+        if not blocks or len(data) != index_at + 8 * _COLUMNS * blocks:
+            raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
+        self.name = name
+        self.month: int = month
+        self.kinds = tuple(kind for kind in range(kinds.bit_length()) if kinds >> kind & 1)
+        self.record_bytes: int = record_bytes
+        self.digest: int = digest
+        self.file_bytes = len(data)
+        self._partition = partition
+        self._data = data
+        self._index_at: int = index_at
+        self._index_crc: int = index_crc
+        self._is_index_checked = False
+        release_pages(data)
+
+    def _index(self) -> npt.NDArray[np.uint64]:
+        raw = self._data[self._index_at :]
+        if not self._is_index_checked:
+            if google_crc32c.value(raw.tobytes()) != self._index_crc:
+                raise self._damaged()
+            self._is_index_checked = True
+        return raw.view("<u8").reshape(_COLUMNS, -1)
+
+    def _damaged(self) -> MonthFileDamagedError:
+        return MonthFileDamagedError(self._partition, self.name, self.month)
+
+    def blocks(self, kind: int, first_account: int = 0, last_account: int | None = None) -> range:
+        """Return the blocks that may have records of some accounts, both included.
+
+        Raises MonthFileDamagedError.
+        """
+        index = self._index()
+        start, end = index[_KIND].searchsorted(np.array([kind, kind + 1], np.uint64)).tolist()
+        lasts = index[_LAST_ACCOUNT, start:end]
+        if last_account is not None:
+            end = min(start + int(lasts.searchsorted(np.uint64(last_account))) + 1, end)
+        return range(start + int(lasts.searchsorted(np.uint64(first_account))), end)
+
+    def load(self, kind: int, first_account: int, last_account: int, count: int | None = None) -> None:
+        """Read the blocks of some accounts from the disk, or those of the first `count` of them.
+
+        Call it in a thread.
+        """
+        load_pages([self._data[self._index_at :]])
+        blocks = self.blocks(kind, first_account, last_account)
+        rows = self._index()[:, blocks.start : blocks.stop]
+        if count is not None:
+            # The first block may end with the first account, and a scan looks one account ahead.
+            rows = rows[:, : 2 + int(rows[_ACCOUNT_COUNT, 1:].cumsum().searchsorted(np.uint64(count)))]
+        if rows.size:
+            load_pages([self._data[int(rows[_START, 0]) : int(rows[_END, -1])]])
+
+    def _compressed(self, block: int) -> bytes:
+        """Read and verify a block. Raises MonthFileDamagedError."""
+        start, end, checksum = self._index()[_START:, block].tolist()
+        data = self._data[start:end].tobytes()
+        if google_crc32c.value(data) != checksum:
+            raise self._damaged()
+        return data
+
+    def read(self, block: int) -> Block:
+        """Return the records of a block. Raises MonthFileDamagedError."""
+        try:
+            found: Block = _decode_block(zlib.decompress(self._compressed(block)))
+        except (zlib.error, msgspec.DecodeError):
+            raise self._damaged() from None
+        return found
+
+    def entries(self) -> Iterator[tuple[int, int, list[bytes]]]:
+        """Yield every kind and account with its records, in the file's order.
+
+        Raises MonthFileDamagedError.
+        """
+        for kind in self.kinds:
+            yield from ((kind, *entry) for entry in self.entries_of(kind))
+
+    def entries_of(self, kind: int) -> Iterator[tuple[int, list[bytes]]]:
+        """Yield all accounts with their records of a kind.
+
+        Call it in a thread. Raises MonthFileDamagedError.
+        """
+        self.load(kind, 0, limits.ACCOUNT_ID_MAX)
+        for block in self.blocks(kind):
+            yield from self.read(block).items()
+        release_pages(self._data)
+
+    def damage(self) -> Iterator[int]:
+        """Check the bytes that opening the file didn't check.
+
+        Yield each damaged position, -1 for sound parts.
+        """
+        self._is_index_checked = False
+        load_pages([self._data])
+        try:
+            starts = self._index()[_START].tolist()
+        except MonthFileDamagedError:
+            yield self._index_at
+            return
+        yield starts[0] if self._data[int(self._index()[_END, -1]) : self._index_at].any() else -1
+        for block, start in enumerate(starts):
+            try:
+                self._compressed(block)
+            except MonthFileDamagedError:
+                yield start
+        release_pages(self._data)
+
+
+class MonthFileEncoder:
+    """Encodes a new month file.
+
+    Args:
+        partition: whose records.
+        month: of the records.
+        write: takes the file's bytes with their position, except for the header.
+    """
+
+    def __init__(self, partition: int, month: int, write: Callable[[int, bytes], None]) -> None:
+        self._partition, self._month, self._write = partition, month, write
+        self._position = _HEADER.size
+        self._rows: list[tuple[int, ...]] = []  # of the index
+        self._block: Block = {}
+        self._block_bytes = self._record_bytes = self._digest = 0
+        self._last = (-1, -1)  # kind and account
+
+    def add(self, kind: int, account: int, records: list[bytes]) -> None:
+        """Add all records of a kind and an account."""
+        assert (kind, account) > self._last, "records come in the file's order"
+        if kind != self._last[0] or self._block_bytes >= BLOCK_BYTES:
+            self._end_block()
+        size = sum(map(len, records)) + 8 * len(records)
+        self._block[account], self._last = records, (kind, account)
+        self._block_bytes += size
+        self._record_bytes += size
+        self._digest += digest_of_records(kind, self._month, account, records)
+
+    def _end_block(self) -> None:
+        if not self._block:
+            return
+        data, start = zlib.compress(_encode_block(self._block), 3), self._position
+        self._write(start, data)
+        self._position += len(data)
+        self._rows.append((*self._last, len(self._block), start, self._position, google_crc32c.value(data)))
+        self._block, self._block_bytes = {}, 0
+
+    def finish(self) -> bytes:
+        """Write the rest, and return the header, which is written last: a file without a header is incomplete."""
+        self._end_block()
+        assert self._rows, "a file has records"
+        index, padding = np.array(self._rows, "<u8").T.tobytes(), -self._position % 8
+        self._write(self._position, bytes(padding) + index)
+        kinds = sum(1 << kind for kind in {row[_KIND] for row in self._rows})
+        figures = len(self._rows), self._position + padding, self._record_bytes, self._digest % 2**64
+        return _HEADER.pack(self._partition, kinds, *figures, self._month, google_crc32c.value(index))

@@ -1,0 +1,113 @@
+"""The units that a fold or a read is about to look for in files, so that a thread can load their blocks first (`wal.pages`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import Found, core
+from tallymark_runtime.disk.mappings import is_loaded, is_mapped
+from tallymark_store.fold.files.cell_files import SpilledFiles
+from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
+from tallymark_store.fold.tables.cells import signed
+from tallymark_store.wal.pages import RANGES_MAX, PageCheck, Pages
+
+Ints = npt.NDArray[np.int64]
+
+_WORDS: Final = 5  # of the core's `tm_wanted_units`, which begins with the file's number
+_FEW: Final = 64
+_UNITS_MAX: Final = 1 << 18  # of one list
+
+
+class WantedUnits:
+    """Ranges of units, each of one account in one file.
+
+    Any thread may load them, whatever becomes of the files.
+    """
+
+    def __init__(self, spilled: SpilledFiles, rows: Ints) -> None:
+        self._files, self._table = spilled.files, spilled.table
+        self._rows = rows
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def are_loaded(self) -> bool:
+        """Return whether the loop may look the units up now."""
+        if not len(self._rows) or not is_mapped(self._files[0].data):
+            return True
+        if len(self._rows) > RANGES_MAX:
+            return False
+        files = (self._files[number] for number in set(self._rows[:, 0].tolist()))
+        return (
+            all(file.is_warm or is_loaded(file.mapped_index) for file in files) and self._pages().are_loaded()
+        )
+
+    def load(self) -> None:
+        """Read the units' blocks from the disk, and the part of each index that leads to them.
+
+        Call it in a thread.
+        """
+        self._pages().load()
+
+    def _pages(self) -> Pages:
+        blocks = np.empty((len(self._rows), 2), np.int64)
+        core.blocks_of_units(self._table, self._rows, len(self._rows), blocks)
+        pages, numbers = Pages(), self._rows[:, 0]
+        for number in set(numbers.tolist()):
+            starts, ends = (1 + blocks[numbers == number].T) * BLOCK_BYTES  # behind the header's block
+            pages.add(self._files[number].data, starts, ends)
+        return pages
+
+
+class UnitLister:
+    """Lists wanted units on the loop. Mostly there are none, which costs one call of the core."""
+
+    def __init__(self) -> None:
+        self._few = Found(_FEW * _WORDS)
+
+    def check(
+        self, check: PageCheck, spilled: SpilledFiles, want: Callable[..., int], *arguments: Any
+    ) -> None:
+        """Pass the units that a function `want_…` of the core lists to a check, and raise what the check raises."""
+        count = want(*arguments, self._few.array, _FEW)
+        if count:
+            rows = self._few.array.reshape(-1, _WORDS)[:count].copy()
+            if count > _FEW:
+                rows = np.empty((min(count, _UNITS_MAX), _WORDS), np.int64)
+                want(*arguments, rows, len(rows))
+            check(WantedUnits(spilled, rows))
+
+    def check_period(
+        self, check: PageCheck, spilled: SpilledFiles, arguments: tuple[int, int, int, int, int]
+    ) -> None:
+        """Do as `check` for the core's `want_period`, which takes addresses."""
+        if count := core.want_period(*arguments, self._few.address, _FEW):
+            check(WantedUnits(spilled, self._few.array.reshape(-1, _WORDS)[:count].copy()))
+
+
+def units_between(
+    spilled: SpilledFiles,
+    slots: Iterable[int],
+    accounts: Sequence[int],
+    starts: Iterable[tuple[int, int, int]],
+) -> WantedUnits:
+    """Return some accounts' units of some metrics.
+
+    `starts` has ranges: 1 for periods or 0 for days, the first start, the end.
+    """
+    files = [
+        (number, is_period, first, end)
+        for is_period, first, end in starts
+        for number in spilled.overlapping(is_period, first, end)
+    ]
+    rows = [
+        (number, 2 * slot + is_period, signed(account), first, end - 1)
+        for slot in slots
+        for account in accounts
+        for number, is_period, first, end in files
+    ]
+    return WantedUnits(spilled, np.array(rows, np.int64).reshape(-1, _WORDS))

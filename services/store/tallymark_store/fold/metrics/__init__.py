@@ -1,0 +1,1 @@
+"""The definitions that say which cell an event counts in: metrics, periods, billing days and dimensions."""

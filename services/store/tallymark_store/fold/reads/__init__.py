@@ -1,0 +1,1 @@
+"""Reads of the totals in a `Fold`, for queries."""

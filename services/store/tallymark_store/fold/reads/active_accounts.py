@@ -1,0 +1,53 @@
+"""Finds the accounts that have usage in a range of time, from period cells and level cells."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Counters
+from tallymark_core.library import core
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.level_cells import has_levels
+from tallymark_store.fold.metrics.billing_days import OWN_MONTH
+from tallymark_store.fold.metrics.schemas import period_bounds
+from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.fold.tables.state_arrays import StateArrays
+
+Accounts = npt.NDArray[np.uint64]
+
+_FIRST_START: Final = OWN_MONTH // 2  # before the periods of any metric's calendar
+
+
+def active_accounts(
+    fold: Fold, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
+) -> Accounts:
+    """Return the accounts above `after` with an event or an amount of some metrics in a range, and perhaps others; ascending.
+
+    It looks at every cell in memory, so run it in a thread. Raises DamagedError.
+    """
+    schemas, start_ns = fold.schemas, max(start_ns, 0)
+    firsts, calendars = np.full(schemas.count, TIME_END_NS, np.int64), schemas.with_own_cache()
+    slots = sorted({*slots, *(part.slot for slot in slots for part in schemas.parts_of(slot))})
+    for slot in slots:
+        needs_all = schemas.record(slot).schema.carries_over and not has_levels(fold, slot)
+        firsts[slot] = _FIRST_START if needs_all else period_bounds(calendars, slot, start_ns)[0]
+
+    def states() -> Iterator[StateArrays]:
+        yield fold.state.arrays
+        for slot in slots:
+            yield from spilled_copies(fold, 2 * slot + 1, firsts.item(slot), end_ns)
+
+    found = [np.zeros(0, np.uint64)]
+    for state in states() if after + 1 < 2**64 else ():
+        own = np.empty(int(state.counters[Counters.CELLS]), np.uint64)
+        count = core.scan_accounts(
+            state.native, schemas.arrays.native, firsts, start_ns, end_ns, after + 1, own, len(own)
+        )
+        found.append(own[:count])
+    return sorted_distinct(*found)

@@ -1,0 +1,74 @@
+"""Decodes the statistics of a query result from the words of one cell or of several merged cells."""
+
+from __future__ import annotations
+
+import itertools
+import struct
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Merged, Metric
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
+from tallymark_protocol.messages import Stats
+from tallymark_protocol.model import AggType
+from tallymark_store.fold.metrics.schemas import SchemaTable
+from tallymark_store.fold.tables.cells import fired_thresholds
+
+Ints = npt.NDArray[np.int64]
+
+_WORD = 2**64 - 1
+_MERGED = struct.Struct("<16xq16s5q")  # a row of `Merged` as the first fields of `Stats`
+_AGGREGATIONS = {int(agg): aggregation_of(agg) for agg in AggType}
+
+
+class ChangeStats(Stats, frozen=True, gc=False):
+    """The statistics of changes of an amount.
+
+    They stay within a store, which makes totals of them (`queries.held_amounts`).
+    """
+
+    moment: int = 0  # the sum of value times event time
+
+
+def aggregation(schemas: SchemaTable, slot: int) -> Aggregation:
+    """Return the aggregation of a metric."""
+    return _AGGREGATIONS[schemas.arrays.slots.item(slot, Metric.AGGREGATION)]
+
+
+def cell_stats(schemas: SchemaTable, slot: int, cell: Ints) -> Stats:
+    """Return the statistics of a metric's cell."""
+    words = cell.tolist()
+    return stats_of(
+        aggregation(schemas, slot), words[Cell.COUNT : Cell.LINKS], fired_thresholds(words[Cell.LINKS])
+    )
+
+
+def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:
+    """Return Stats made of count, sum (two words), min, max, last value, time and offset."""
+    count, lo, hi, low, high, last, time, offset = words
+    if counted.counts_distinct:
+        return Stats(count=count, unique=lo, alert_flags=alert_flags)
+    if not count:  # corrections have taken out all events
+        return Stats(alert_flags=alert_flags)
+    if counted.is_over_time:
+        total, moment = int128.join_words(lo, hi), moment_of(low, high, last)
+        return ChangeStats(
+            count, total, last_event_at=time, last_offset=offset, alert_flags=alert_flags, moment=moment
+        )
+    if not counted.has_values:
+        return Stats(count=count, last_event_at=time, last_offset=offset, alert_flags=alert_flags)
+    return Stats(count, int128.join_words(lo, hi), low, high, last, time, offset, alert_flags=alert_flags)
+
+
+def stats_of_merged(counted: Aggregation, merged: Ints) -> list[Stats]:
+    """Return `stats_of` for each row of `layouts.Merged`. All rows have events."""
+    if counted.is_over_time or not counted.has_values:
+        return [stats_of(counted, words) for words in merged[:, Merged.COUNT :].tolist()]
+    return list(itertools.starmap(Stats, _MERGED.iter_unpack(merged.data.cast("B")))) if len(merged) else []
+
+
+def moment_of(lo: int, mid: int, hi: int) -> int:
+    """Join the three signed words of the core's `tm_moment_sum`."""
+    return hi << 128 | (mid & _WORD) << 64 | lo & _WORD

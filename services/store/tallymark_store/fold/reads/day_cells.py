@@ -1,0 +1,51 @@
+"""Finds the cells of all accounts, in memory and in files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Counters
+from tallymark_core.library import core
+from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.spilled_copies import spilled_copies
+from tallymark_store.fold.tables.state_arrays import StateArrays
+
+Ints = npt.NDArray[np.int64]
+
+NO_SELECTION: Ints = np.zeros((0, 2), dtype=np.int64)
+
+
+def everywhere(fold: Fold, kind: int, first: int, end: int) -> Iterator[StateArrays]:
+    """Yield the state, and then copies of the units that only files have: see `spilled_copies`."""
+    yield fold.state.arrays
+    yield from spilled_copies(fold, kind, first, end)
+
+
+def period_cells(fold: Fold, slot: int, first: int, end: int) -> Iterator[tuple[Ints, Ints]]:
+    """Yield all accounts' cells of the billing periods that begin in [first, end): arrays, and rows in them.
+
+    An array is valid until the next one.
+    """
+    for state in everywhere(fold, 2 * slot + 1, first, end):
+        found = np.empty(int(state.counters[Counters.CELLS]), dtype=np.int64)
+        count = core.scan_periods(state.native, slot, first, end, found, len(found))
+        yield state.cells, found[:count]
+
+
+def scan_days(
+    fold: Fold, state: StateArrays, slot: int, first: int, end: int, selection: Ints, room: int = 4_096
+) -> Ints:
+    """Return the rows of a state's matching day cells, of the days that begin in [first, end).
+
+    `room` is a guess of their number. The head of a day that overflowed is also listed as -1 - row.
+    """
+    combos = fold.dimensions.arrays.combos
+    while True:
+        found = np.empty(room, dtype=np.int64)
+        count = core.scan_days(state.native, combos, slot, first, end, selection, len(selection), found, room)
+        if count <= room:
+            return found[:count]
+        room = count

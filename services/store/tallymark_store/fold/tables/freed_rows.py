@@ -1,0 +1,64 @@
+"""Rebuilds the free lists of rows, which a snapshot doesn't contain.
+
+Only snapshots of earlier releases have freed rows. Cells are linked through their first word, and set entries
+through their second. Threshold rows are linked through their first word, with one list per number of
+thresholds. A list's head, in `layouts.Counters`, is one plus a row number, or 0 if the list is empty.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Counters, Member
+from tallymark_store.fold.tables.cells import FREE, PERIOD
+from tallymark_store.fold.tables.uniques import FREE_MEMBER
+
+Ints = npt.NDArray[np.int64]
+
+
+def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> bool:
+    """Link the freed rows of cells and of sets' entries anew, and close the gaps between rows of thresholds.
+
+    Return False where a cell refers to a missing row of thresholds. `cells` and `members` are the rows in use
+    or freed.
+    """
+    free = _linked(cells, cells[:, Cell.KEY] == FREE, Cell.ACCOUNT)
+    counters[[Counters.FREE_CELLS, Counters.FREE_CELL]] = free
+    free = _linked(members, members[:, Member.OWNER] == FREE_MEMBER, Member.LO)
+    counters[[Counters.FREE_MEMBERS, Counters.FREE_MEMBER]] = free
+    places = close_threshold_gaps(cells)
+    if places.max(initial=-1) >= int(counters[Counters.ROWS]):
+        return False
+    rows[: len(places)] = rows[places]
+    rows[len(places) : int(counters[Counters.ROWS])] = 0
+    counters[Counters.ROWS] = len(places)
+    return True
+
+
+def close_threshold_gaps(cells: Ints) -> Ints:
+    """Have cells name rows of thresholds that follow each other from the first one on.
+
+    Return where each of these rows has been.
+    """
+    keys, links = cells[:, Cell.KEY], cells[:, Cell.LINKS]
+    # One pass over all cells, which may be gigabytes. PERIOD is the highest combination, and few cells are of
+    # periods.
+    periods = np.flatnonzero(keys.view(np.uint64) >= np.uint64(PERIOD << 32))
+    owners = periods[(keys[periods] != FREE) & ((links[periods] >> 8) & 0xFF > 0)]
+    counts = (links[owners] >> 8) & 0xFF
+    before = ((links[owners] >> 32) & 0xFFFFFFFF) - 1
+    after = np.cumsum(counts) - counts
+    cells[owners, Cell.LINKS] = (links[owners] & 0xFFFFFFFF) | ((after + 1) << 32)
+    places: Ints = np.repeat(before - after, counts) + np.arange(counts.sum())
+    return places
+
+
+def _linked(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:
+    """Link the freed rows of a table through a word.
+
+    Return how many there are, and the head of their list.
+    """
+    free = np.flatnonzero(is_free)
+    table[free, word] = np.append(free[1:] + 1, 0)[: len(free)]
+    return len(free), int(free[0]) + 1 if len(free) else 0
