@@ -37,7 +37,7 @@ from tallymark import (
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.report_log import report_log_schema
-from tallymark_alerts.senders.reporter import Reporter
+from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.senders.usage import ClusterUsage
 from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_protocol.periods.zones import UTC

@@ -1,18 +1,16 @@
 """Senders: report each hour's usage exactly once, to Stripe's billing meters or to any HTTPS endpoint.
 
 `Senders` is one instance's part: it handles the calls about senders (`calls`), and runs some of the senders
-(`reporter`). A sender's report log (`report_log`, a metric) records what was reported, and arbitrates if two
+(`runs`). A sender's report log (`report_log`, a metric) records what was reported, and arbitrates if two
 instances run the same sender. Senders therefore need no owner keys: a hash assigns each sender to one of the
 instances that may deliver to webhooks.
 
-A run scans all accounts (`survey`), and reports the usage that is due (`dispatch`). The sender also polls
-Stripe for reports that it rejected after accepting them (`rejections`), and for billing periods
-(`stripe_periods`), by which it lists the reports that are on no invoice (`invoice_checks`).
+A run scans all accounts, and reports the usage that is due: to Stripe (`stripe`), or to another endpoint
+(`cloudevents`). The sender also polls Stripe for reports that it rejected after accepting them, and for
+billing periods, by which the sender lists the reports that are on no invoice (`invoicing`).
 
-Pure modules define the report log's rules, the time spans to scan (`spans`), the sending rate (`pace`), the
-status figures (`tally`), and the requests and responses of Stripe (`stripe`, `error_reports`,
-`subscriptions`) and of other endpoints (`cloudevents`). `usage` reads usage and the report log, `outlets`
-posts reports, and `records` defines the coordinator's records.
+`usage` reads usage and the report log, `outlets` posts reports, and `records` defines the coordinator's
+records. The time spans to scan (`spans`) and the status figures (`tally`) are pure.
 """
 
 from __future__ import annotations
@@ -30,10 +28,10 @@ import msgspec
 from tallymark_alerts.senders.customers import CustomerCatalog
 from tallymark_alerts.senders.feedback import Progress
 from tallymark_alerts.senders.metrics import corrections_of, metric_and_problem
-from tallymark_alerts.senders.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.ports import Outlet, SenderUsage
 from tallymark_alerts.senders.records import Sender, SenderCatalog, State, state_in, state_key
-from tallymark_alerts.senders.reporter import Reporter
+from tallymark_alerts.senders.runs.pace import ACCOUNTS_MAX
+from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError

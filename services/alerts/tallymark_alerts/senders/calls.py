@@ -20,7 +20,6 @@ from tallymark_alerts.senders.kinds import KINDS
 from tallymark_alerts.senders.metrics import RESTORED, metric_and_problem, read_metric, retention_problem
 from tallymark_alerts.senders.ports import Written
 from tallymark_alerts.senders.records import STATES, Sender, State, describe, sender_key, state_in, state_key
-from tallymark_alerts.senders.rejections import take_back
 from tallymark_alerts.senders.report_log import (
     Fate,
     PlannedReport,
@@ -30,6 +29,7 @@ from tallymark_alerts.senders.report_log import (
     parse_identifier,
     report_log_schema,
 )
+from tallymark_alerts.senders.stripe.rejections import take_back
 from tallymark_alerts.senders.usage import ClusterUsage, make_metric
 from tallymark_alerts.senders.usage_kinds import usage_of
 from tallymark_alerts.webhooks.addresses import check_url

@@ -1,6 +1,6 @@
 """What a sender learns from its endpoint, other than the responses to its reports.
 
-A plain HTTPS endpoint gives no feedback. Stripe does (`stripe_feedback`).
+A plain HTTPS endpoint gives no feedback. Stripe does (`stripe.feedback`).
 """
 
 from __future__ import annotations

@@ -10,11 +10,12 @@ import abc
 from collections.abc import Mapping
 from typing import Final
 
-from tallymark_alerts.senders import cloudevents, stripe
+from tallymark_alerts.senders import cloudevents
 from tallymark_alerts.senders.feedback import Feedback, FeedbackSources
 from tallymark_alerts.senders.ports import Answer, Report
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.stripe_feedback import StripeFeedback
+from tallymark_alerts.senders.stripe import meter_events
+from tallymark_alerts.senders.stripe.feedback import StripeFeedback
 from tallymark_protocol.definitions.senders import STRIPE_URL, SenderKind
 from tallymark_protocol.limits import VALUE_MAX
 
@@ -63,16 +64,18 @@ class _CloudEvents(Kind):
 
 
 class _Stripe(Kind):
-    amount_max = stripe.AMOUNT_MAX
+    amount_max = meter_events.AMOUNT_MAX
     url = STRIPE_URL
     needs_secret = True
 
     def request(self, report: Report, _sender_id: str, sender: Sender) -> tuple[dict[str, str], bytes]:
         decimals = (sender.decimals or 0) if sender.sends_units else 0
-        return stripe.request(report, event_name=sender.event_name, key=sender.secret, decimals=decimals)
+        return meter_events.request(
+            report, event_name=sender.event_name, key=sender.secret, decimals=decimals
+        )
 
     def answer(self, status: int, body: bytes) -> Answer:
-        return stripe.answer(status, body)
+        return meter_events.answer(status, body)
 
     def lock_name(self, report: Report, sender: Sender) -> tuple[str, ...]:
         # Stripe accepts one call at a time for a customer and meter.

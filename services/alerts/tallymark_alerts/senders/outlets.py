@@ -7,11 +7,11 @@ from typing import Final
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
-from tallymark_alerts.senders import stripe
 from tallymark_alerts.senders.kinds import KINDS
 from tallymark_alerts.senders.ports import Answer, Reply, Report, Verdict
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.redaction import without_secrets
+from tallymark_alerts.senders.stripe import meter_events
 from tallymark_alerts.webhooks.sender import HttpSender
 
 _ERROR_CHARACTERS_MAX: Final = 300
@@ -74,16 +74,18 @@ class HttpOutlet:
 
     async def ask(self, path: str) -> Reply:
         """Ask Stripe something."""
-        prefix = urlsplit(self._sender.url).path.removesuffix(stripe.PATH)
+        prefix = urlsplit(self._sender.url).path.removesuffix(meter_events.PATH)
         if prefix == urlsplit(self._sender.url).path:
             return Reply(
-                404, error=f"the sender's URL doesn't end in {stripe.PATH}, so Stripe can't be asked"
+                404, error=f"the sender's URL doesn't end in {meter_events.PATH}, so Stripe can't be asked"
             )
-        headers = stripe.heads(self._sender.secret) | self._own_headers
+        headers = meter_events.heads(self._sender.secret) | self._own_headers
         found = await self._http.read(prefix + path, headers)
         error = ""
         if found.status != 200:
-            error = stripe.answer(found.status, found.body).error if found.status else found.outcome.error
+            error = (
+                meter_events.answer(found.status, found.body).error if found.status else found.outcome.error
+            )
             error = without_secrets(error, self._sender.secret)[:_ERROR_CHARACTERS_MAX]
         return Reply(found.status, found.body, error)
 

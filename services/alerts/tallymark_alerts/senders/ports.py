@@ -6,9 +6,9 @@ import enum
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from tallymark_alerts.senders.invoicing.uninvoiced import Reasons
 from tallymark_alerts.senders.payers import Payers
 from tallymark_alerts.senders.report_log import NO_MARKS, Filed, Marks, PlannedReport, Refusal, Step
-from tallymark_alerts.senders.uninvoiced import Reasons
 from tallymark_protocol.periods.instants import Period
 
 

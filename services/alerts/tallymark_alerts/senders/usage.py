@@ -14,6 +14,7 @@ from tallymark import AccountTotal, AlreadyExistsError, AsyncClient, Event, Stor
 from tallymark.answers.feature_usage import is_unknown_call
 from tallymark.cluster.erasures import unless_erased
 from tallymark.connections.calls import some_at_once
+from tallymark_alerts.senders.invoicing.uninvoiced import REASON, Reasons, list_schema, new_entries
 from tallymark_alerts.senders.payers import Payers
 from tallymark_alerts.senders.ports import UsageSpan, Used, Written
 from tallymark_alerts.senders.records import Sender
@@ -28,7 +29,6 @@ from tallymark_alerts.senders.report_log import (
     event_of,
     filed_in,
 )
-from tallymark_alerts.senders.uninvoiced import REASON, Reasons, list_schema, new_entries
 from tallymark_protocol.definitions.senders import ledger_code, reported_metric, uninvoiced_code
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (

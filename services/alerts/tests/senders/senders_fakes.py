@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from tallymark_alerts.senders import stripe
 from tallymark_alerts.senders.feedback import Progress
+from tallymark_alerts.senders.invoicing.uninvoiced import REASON, new_entries
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import Answer, Reply, Report, UsageSpan, Used, Verdict, Written
 from tallymark_alerts.senders.records import Sender
@@ -26,8 +26,8 @@ from tallymark_alerts.senders.report_log import (
     event_of,
     filed_in,
 )
-from tallymark_alerts.senders.reporter import Reporter
-from tallymark_alerts.senders.uninvoiced import REASON, new_entries
+from tallymark_alerts.senders.runs.reporter import Reporter
+from tallymark_alerts.senders.stripe import meter_events
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
@@ -323,24 +323,24 @@ class MemoryOutlet:
         if fault == "refused":
             return Answer(Verdict.LATER, "nobody listens")
         if fault == "before":
-            return stripe.answer(500, b"")
-        headers, body = stripe.request(report, event_name=METER, key=KEY)
+            return meter_events.answer(500, b"")
+        headers, body = meter_events.request(report, event_name=METER, key=KEY)
         begun = self._account.begin(headers, body)
         if isinstance(begun, tuple):
-            return stripe.answer(*begun)
+            return meter_events.answer(*begun)
         try:
             await asyncio.sleep(0.05)
         finally:  # Stripe goes on, whether or not the caller is still there
             answer = self._account.end(begun, body)
         if fault == "after":
             return Answer(Verdict.LATER, "no answer within 15 s", may_be_taken=True)
-        return stripe.answer(*answer)
+        return meter_events.answer(*answer)
 
     async def ask(self, path: str) -> Reply:
         """As in the port."""
         await asyncio.sleep(0)
-        status, body = self._account.get(stripe.heads(KEY), path)
-        return Reply(status, body, "" if status == 200 else stripe.answer(status, body).error)
+        status, body = self._account.get(meter_events.heads(KEY), path)
+        return Reply(status, body, "" if status == 200 else meter_events.answer(status, body).error)
 
     async def close(self) -> None:
         """As in the port."""

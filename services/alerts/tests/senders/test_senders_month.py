@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tallymark_alerts.senders import reporter
+from tallymark_alerts.senders.runs import reporter
 from tallymark_protocol.messages import SenderBacklog
 
 from ..alerts_virtual import BASE_NS, LoopClock, run_virtual

@@ -10,9 +10,8 @@ from urllib.parse import parse_qs
 
 import pytest
 
-from tallymark_alerts.senders import cloudevents, stripe
+from tallymark_alerts.senders import cloudevents
 from tallymark_alerts.senders.metrics import RAW_DAYS_MIN
-from tallymark_alerts.senders.pace import ACCOUNTS_MAX, HOURS_MAX, Pace
 from tallymark_alerts.senders.ports import Report, Verdict
 from tallymark_alerts.senders.redaction import without_secrets
 from tallymark_alerts.senders.report_log import (
@@ -26,7 +25,9 @@ from tallymark_alerts.senders.report_log import (
     parse_identifier,
     plan_of,
 )
+from tallymark_alerts.senders.runs.pace import ACCOUNTS_MAX, HOURS_MAX, Pace
 from tallymark_alerts.senders.spans import DELAY_NS, scan_spans
+from tallymark_alerts.senders.stripe import meter_events
 from tallymark_alerts.webhooks.sender import TIMEOUT_S
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
@@ -43,7 +44,7 @@ REPORT = Report("snd.1.2.3.0", 7, "acme", "cus_1", AT, 1_250, AT.end_ns - SECOND
 
 def test_a_report_to_stripe_is_a_form() -> None:
     """It names the version of Stripe's API that it is made for."""
-    headers, body = stripe.request(REPORT, event_name="tokens", key="sk_1")
+    headers, body = meter_events.request(REPORT, event_name="tokens", key="sk_1")
     assert headers["authorization"] == "Bearer sk_1"
     assert headers["stripe-version"] == "2026-04-22.dahlia"
     assert "idempotency-key" not in headers
@@ -80,7 +81,7 @@ def test_answers_of_stripe(
 ) -> None:
     """Only what certainly wasn't taken counts as not taken."""
     body = b"<html>" if error is None else json.dumps({"error": error}).encode()
-    answer = stripe.answer(status, body)
+    answer = meter_events.answer(status, body)
     assert (answer.verdict, answer.may_be_taken) == (verdict, may_be_taken)
     assert bool(answer.error) == (verdict is not Verdict.TAKEN)
 

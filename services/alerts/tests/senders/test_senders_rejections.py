@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tallymark_alerts.senders.rejections import take_back
 from tallymark_alerts.senders.report_log import Refusal, Step
+from tallymark_alerts.senders.stripe.rejections import take_back
 from tallymark_protocol.arithmetic import int128
 
 from ..alerts_virtual import run_virtual

@@ -9,9 +9,9 @@ import itertools
 
 import pytest
 
-from tallymark_alerts.senders import stripe
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
 from tallymark_alerts.senders.report_log import Step, event_of
+from tallymark_alerts.senders.stripe import meter_events
 from tallymark_protocol.arithmetic import int128
 
 from ..alerts_virtual import run_virtual
@@ -177,7 +177,9 @@ async def test_accounts_without_a_customer_wait() -> None:
 
 @virtual
 async def test_a_refused_customer_holds_up_its_account_alone() -> None:
-    """The refusal is shown, and not provoked anew before an hour has passed or the customer is another one."""
+    """The refusal is shown, and not provoked anew before an hour has passed or the customer is another
+    one.
+    """
     scene = Scene()
     scene.account.customers = {"cus_2", "cus_right"}
     scene.usage.use(1, START_NS, 5, name="acme")
@@ -201,7 +203,7 @@ async def test_a_customer_whose_reports_fail_holds_up_nobody_else() -> None:
     send, is_broken = scene.outlet.send, True
 
     async def fail_one(report: Report) -> Answer:
-        return stripe.answer(500, b"") if report.account_id == 7 and is_broken else await send(report)
+        return meter_events.answer(500, b"") if report.account_id == 7 and is_broken else await send(report)
 
     scene.outlet.send = fail_one  # type: ignore[method-assign]
     for hour in range(3):
@@ -225,7 +227,7 @@ def test_lost_answers_delay_an_account_for_seconds(lost: int) -> None:
 
     async def run() -> None:
         scene = Scene()
-        send, failures = scene.outlet.send, [stripe.answer(500, b"")] * lost
+        send, failures = scene.outlet.send, [meter_events.answer(500, b"")] * lost
 
         async def lose(report: Report) -> Answer:
             if report.account_id == 7 and failures:
@@ -256,7 +258,7 @@ async def test_an_account_that_keeps_failing_is_tried_every_ten_minutes() -> Non
         if report.account_id != 7:
             return await send(report)
         tried_s.append(scene.clock.now_ns() // 10**9)
-        return stripe.answer(500, b"")
+        return meter_events.answer(500, b"")
 
     scene.outlet.send = fail_one  # type: ignore[method-assign]
     for _ in range(120):

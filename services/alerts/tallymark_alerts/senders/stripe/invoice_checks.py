@@ -8,13 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from tallymark_alerts.senders.billed_periods import GRACE_NS, SKEW_NS, BilledPeriod, Reason, reason_of
 from tallymark_alerts.senders.feedback import FeedbackSources
+from tallymark_alerts.senders.invoicing.billed_periods import (
+    GRACE_NS,
+    SKEW_NS,
+    BilledPeriod,
+    Reason,
+    reason_of,
+)
 from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.report_log import Fate, PlannedReport
-from tallymark_alerts.senders.stripe_meter import OwnMeter
-from tallymark_alerts.senders.stripe_periods import StripePeriods
-from tallymark_alerts.senders.stripe_queries import OVERLAP_NS
+from tallymark_alerts.senders.stripe.meter_checks import OwnMeter
+from tallymark_alerts.senders.stripe.periods import StripePeriods
+from tallymark_alerts.senders.stripe.queries import OVERLAP_NS
 from tallymark_protocol.periods.boundaries import day_of, hour_of
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import TIME_END_NS

@@ -19,14 +19,14 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 from urllib.parse import quote
 
-from tallymark_alerts.senders import error_reports
-from tallymark_alerts.senders.error_reports import NO_CUSTOMER, Cause, ErrorReport
-from tallymark_alerts.senders.meters import METER_CODES, Meter, rejects_all
-from tallymark_alerts.senders.poll_times import RejectionPolls
 from tallymark_alerts.senders.ports import Outlet, SenderUsage, Written
 from tallymark_alerts.senders.report_log import Fate, Filed, Refusal, Step, parse_identifier
-from tallymark_alerts.senders.stripe_meter import OwnMeter
-from tallymark_alerts.senders.stripe_queries import OVERLAP_NS, REFUSED_NS, UntoldError, ask, wait_ns_of
+from tallymark_alerts.senders.stripe import error_reports
+from tallymark_alerts.senders.stripe.error_reports import NO_CUSTOMER, Cause, ErrorReport
+from tallymark_alerts.senders.stripe.meter_checks import OwnMeter
+from tallymark_alerts.senders.stripe.meters import METER_CODES, Meter, rejects_all
+from tallymark_alerts.senders.stripe.poll_times import RejectionPolls
+from tallymark_alerts.senders.stripe.queries import OVERLAP_NS, REFUSED_NS, UntoldError, ask, wait_ns_of
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.periods.instants import SECOND_NS, Period
 

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from functools import partial
 
 from tallymark_alerts.senders.feedback import Feedback, FeedbackSources, Progress
-from tallymark_alerts.senders.invoice_checks import InvoiceChecks
-from tallymark_alerts.senders.poll_times import BUSY_NS, idle_pause_ns
 from tallymark_alerts.senders.redaction import without_secrets
-from tallymark_alerts.senders.rejections import CUSTOMER_PREFIX, Rejections
 from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_alerts.senders.spans import DELAY_NS
-from tallymark_alerts.senders.stripe_meter import OwnMeter
-from tallymark_alerts.senders.stripe_periods import StripePeriods
+from tallymark_alerts.senders.stripe.invoice_checks import InvoiceChecks
+from tallymark_alerts.senders.stripe.meter_checks import OwnMeter
+from tallymark_alerts.senders.stripe.periods import StripePeriods
+from tallymark_alerts.senders.stripe.poll_times import BUSY_NS, idle_pause_ns
+from tallymark_alerts.senders.stripe.rejections import CUSTOMER_PREFIX, Rejections
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.definitions.senders import oldest_reportable
 from tallymark_protocol.periods.boundaries import day_of, hour_of

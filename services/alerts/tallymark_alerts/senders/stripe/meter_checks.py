@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallymark_alerts.senders import meters
-from tallymark_alerts.senders.meters import Meter
 from tallymark_alerts.senders.ports import Outlet
-from tallymark_alerts.senders.stripe_queries import UntoldError, ask, wait_ns_of
+from tallymark_alerts.senders.stripe import meters
+from tallymark_alerts.senders.stripe.meters import Meter
+from tallymark_alerts.senders.stripe.queries import UntoldError, ask, wait_ns_of
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.instants import SECOND_NS
 

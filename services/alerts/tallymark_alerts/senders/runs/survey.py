@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from tallymark_alerts.senders.due_hours import Task, Tasks
 from tallymark_alerts.senders.metrics import Corrections
-from tallymark_alerts.senders.moves import Moves
 from tallymark_alerts.senders.ports import SenderUsage, Used
 from tallymark_alerts.senders.records import Sender
+from tallymark_alerts.senders.runs.due_hours import Task, Tasks
+from tallymark_alerts.senders.runs.moves import Moves
 from tallymark_alerts.senders.spans import ScanSpan, scan_spans
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.errors import InvalidRequestError

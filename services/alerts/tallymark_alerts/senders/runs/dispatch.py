@@ -8,9 +8,9 @@ import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from tallymark_alerts.senders.pace import Pace
 from tallymark_alerts.senders.ports import Answer, Outlet, Report, Verdict
 from tallymark_alerts.senders.report_log import PlannedReport
+from tallymark_alerts.senders.runs.pace import Pace
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.limits import SENDER_RESEND_NS
 from tallymark_runtime.system.clock import Clock, TestClock

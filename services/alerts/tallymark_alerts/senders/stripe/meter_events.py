@@ -22,8 +22,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from tallymark_alerts.senders.meters import CUSTOMER_KEY, VALUE_KEY
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
+from tallymark_alerts.senders.stripe.meters import CUSTOMER_KEY, VALUE_KEY
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.values.scale import in_units
 

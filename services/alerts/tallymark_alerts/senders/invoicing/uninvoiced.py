@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from tallymark_alerts.senders.billed_periods import Reason
+from tallymark_alerts.senders.invoicing.billed_periods import Reason
 from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_protocol.definitions.senders import uninvoiced_code
 from tallymark_protocol.model import AggType, DeliveryMode, DimensionFilter, Event, MetricSchema, PeriodType

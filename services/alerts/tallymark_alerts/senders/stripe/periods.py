@@ -10,12 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from tallymark_alerts.senders import subscriptions
-from tallymark_alerts.senders.billed_periods import GRACE_NS_MAX, BilledPeriod, History
-from tallymark_alerts.senders.error_reports import KEPT_NS
+from tallymark_alerts.senders.invoicing import subscriptions
+from tallymark_alerts.senders.invoicing.billed_periods import GRACE_NS_MAX, BilledPeriod, History
+from tallymark_alerts.senders.invoicing.subscriptions import StripeEvent, Subscription
 from tallymark_alerts.senders.ports import Outlet
-from tallymark_alerts.senders.stripe_queries import OVERLAP_NS, UntoldError, ask, wait_ns_of
-from tallymark_alerts.senders.subscriptions import StripeEvent, Subscription
+from tallymark_alerts.senders.stripe.error_reports import KEPT_NS
+from tallymark_alerts.senders.stripe.queries import OVERLAP_NS, UntoldError, ask, wait_ns_of
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.limits import SENDER_AGE_DAYS_MAX
 from tallymark_protocol.periods.boundaries import DAY_NS

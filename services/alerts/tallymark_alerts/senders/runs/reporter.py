@@ -17,15 +17,11 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from tallymark_alerts.senders.clock_stops import ClockStops
-from tallymark_alerts.senders.dispatch import HOLD_NS, Dispatch, Suspension
-from tallymark_alerts.senders.due_hours import Tasks, days_of, hours_of_all, hours_of_one, tasks_of_day
 from tallymark_alerts.senders.feedback import FeedbackSources, Progress
 from tallymark_alerts.senders.kinds import KINDS
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import Customers, Outlet, SenderUsage, UsageSpan, Verdict, Written
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.rejections import take_back
 from tallymark_alerts.senders.report_log import (
     Fate,
     Filed,
@@ -35,8 +31,12 @@ from tallymark_alerts.senders.report_log import (
     identifier_of,
     next_plan,
 )
+from tallymark_alerts.senders.runs.clock_stops import ClockStops
+from tallymark_alerts.senders.runs.dispatch import HOLD_NS, Dispatch, Suspension
+from tallymark_alerts.senders.runs.due_hours import Tasks, days_of, hours_of_all, hours_of_one, tasks_of_day
+from tallymark_alerts.senders.runs.survey import Surveyed, Surveyor
 from tallymark_alerts.senders.spans import DELAY_NS, ScanSpan
-from tallymark_alerts.senders.survey import Surveyed, Surveyor
+from tallymark_alerts.senders.stripe.rejections import take_back
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period

@@ -24,7 +24,13 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from tallymark_alerts.senders.subscriptions import Invoice, InvoiceItem, Item, Snapshot, Subscription
+from tallymark_alerts.senders.invoicing.subscriptions import (
+    Invoice,
+    InvoiceItem,
+    Item,
+    Snapshot,
+    Subscription,
+)
 from tallymark_protocol.periods.boundaries import HOUR_NS
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS

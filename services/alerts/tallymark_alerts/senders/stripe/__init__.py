@@ -1,0 +1,1 @@
+"""What is specific to Stripe: meter events, and reading the meter, rejections and billing periods."""
