@@ -127,7 +127,8 @@ async def run(address: str) -> dict[str, int]:
     async with AsyncClient([address]) as client:
 
         async def left() -> int:
-            while (found := await client.entitlement(customer, CREDITS.code)).held:  # noqa: ASYNC110  # a cancelled request is about to be settled
+            # A cancelled request is about to be settled.
+            while (found := await client.entitlement(customer, CREDITS.code)).held:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
             assert found.left is not None, "the credits are limited"
             return found.left

@@ -52,7 +52,7 @@ class Queue:
         self.in_flight.pop(message.id, None)
 
     def redeliver(self) -> None:
-        """Redeliver the messages in flight, as a queue does when a crashed consumer's visibility timeout expires."""
+        """Redeliver the messages in flight, as a queue does after a consumer's visibility timeout."""
         self.ready.extend(self.in_flight.values())
         self.in_flight.clear()
 

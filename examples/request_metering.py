@@ -178,7 +178,7 @@ class RequestMetering:
 
 
 async def shop(scope: Scope, receive: Receive, send: Send) -> None:
-    """A small application: it serves /users/{id}, accepts only POST on /orders, and returns 404 for other paths."""
+    """A small application: it serves /users/{id} and POST /orders, and returns 404 for other paths."""
     if scope["type"] == "lifespan":
         while (await receive())["type"] == "lifespan.startup":
             await send({"type": "lifespan.startup.complete"})

@@ -26,7 +26,7 @@ def data_dir(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def node(data_dir, request):
-    """Return the `dev.Node` of a server that runs on its own thread for all tests of the module; `SETTINGS` has its settings."""
+    """Return the `dev.Node` of a server that all tests of the module share, with the module's `SETTINGS`."""
     more = getattr(request.module, "SETTINGS", {})
     settings = Settings(port=0, data_dir=str(data_dir), **more)
     started = threading.Event()

@@ -33,7 +33,8 @@ await client.POST("/v1/cloudevents", {
   headers: { "Content-Type": "application/cloudevents-batch+json" },
   body: [{ id: "1", source: "test", type: "answer", subject: "acme", data: { tokens: 100, model: "small" } }],
 });
-const { data } = await client.GET("/v1/usage", { params: { query: { metric: "tokens", filters: { "filter.model": "small" } } } });
+const { data } = await client.GET("/v1/usage",
+  { params: { query: { metric: "tokens", filters: { "filter.model": "small" } } } });
 console.log(data?.total);
 """
 PYTHON = """
@@ -43,9 +44,11 @@ from made.models import NewEvent, NewEventProperties, UsageFilters
 
 client = AuthenticatedClient("ADDRESS", token="SECRET")
 for model in ("small", "small", "large"):
-    event = NewEvent(account="acme", metric="tokens", value=812, properties=NewEventProperties.from_dict({"model": model}))
+    event = NewEvent(account="acme", metric="tokens", value=812,
+        properties=NewEventProperties.from_dict({"model": model}))
     assert store.sync(client=client, body=event, idempotency_key="first").stored == 1
-print(usage.sync(client=client, metric="tokens", filters=UsageFilters.from_dict({"filter.model": "small"})).total)
+print(usage.sync(client=client, metric="tokens",
+    filters=UsageFilters.from_dict({"filter.model": "small"})).total)
 """
 
 

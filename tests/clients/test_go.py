@@ -77,8 +77,10 @@ func main() {
 	for _, value := range []int64{1, 2} {
 		client.Track(billing.Event{Account: "acme", MetricCode: "calls", Value: value})
 		client.Flush(ctx)
-		http.Post("http://"+address+"/v1/clock/advance", "application/json", strings.NewReader(`{"months": 1}`))
-		usage, err := client.Query(ctx, billing.QueryRequest{Account: "acme", MetricCode: "calls", Period: billing.LastBillingPeriod(1)})
+		http.Post("http://"+address+"/v1/clock/advance", "application/json",
+			strings.NewReader(`{"months": 1}`))
+		usage, err := client.Query(ctx, billing.QueryRequest{Account: "acme", MetricCode: "calls",
+			Period: billing.LastBillingPeriod(1)})
 		fmt.Println(usage.Period.Start.Format("2006-01"), usage.Value.Sum, err)
 	}
 }

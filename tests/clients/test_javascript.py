@@ -1,4 +1,6 @@
-"""The JavaScript client: its own tests, its pages, its types, its examples, and every runtime that it names."""
+"""The JavaScript client: its own tests, its pages, its types, its examples, and every runtime that it
+names.
+"""
 
 import asyncio
 import json
@@ -33,16 +35,22 @@ SAID = [found.split(",")[0] for found in re.findall(r"console\.log\(.*; // (.*)"
 BIN = INSTALLED / "node_modules/.bin"
 # Each optional property of an argument takes undefined, and errors have typed fields.
 TYPED = """
-import { type AlertChoice, type Cap, Client, type ClientOptions, type Event, type Feature, type Metric, type MigrateOptions, type Plan, TallymarkError } from "tallymark";
+import { type AlertChoice, type Cap, Client, type ClientOptions, type Event,
+  type Feature, type Metric, type MigrateOptions, type Plan, TallymarkError } from "tallymark";
 
 type Loose<T> = { [K in keyof T]: {} extends Pick<T, K> ? T[K] | undefined : T[K] };
-type Last<F> = F extends (...all: infer A) => unknown ? (Required<A> extends [...unknown[], infer L] ? L : never) : never;
-type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "plans" | "caps" | "keys" | "record" | "track" | "entitlement" | "entitlements" | "subscriptions" | "queryRealtime" | "release">;
-type Arguments = { [M in Methods]: Last<Client[M]> } & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice; f: Plan; g: MigrateOptions; h: Cap };
+type Last<F> = F extends (...all: infer A) => unknown
+  ? (Required<A> extends [...unknown[], infer L] ? L : never) : never;
+type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "plans" | "caps"
+  | "keys" | "record" | "track" | "entitlement" | "entitlements" | "subscriptions" | "queryRealtime"
+  | "release">;
+type Arguments = { [M in Methods]: Last<Client[M]> }
+  & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice; f: Plan; g: MigrateOptions; h: Cap };
 export const widened = (loose: { [K in keyof Arguments]: Loose<Arguments[K]> }): Arguments => loose;
 
 export const described = (error: unknown): (string | undefined)[] =>
-  error instanceof TallymarkError ? [error.id, error.idempotencyKey, error.problem?.detail, error.problem?.events?.[0]?.account] : [];
+  error instanceof TallymarkError
+    ? [error.id, error.idempotencyKey, error.problem?.detail, error.problem?.events?.[0]?.account] : [];
 """
 
 
@@ -92,7 +100,8 @@ async def test_the_page_runs_with_require(project, address, can_require_modules)
     page = re.sub(r'import (.*) from "tallymark"', r'const \1 = require("tallymark")', PAGE)
     (project / "first.cjs").write_text(f"""(async () => {{ {page.replace("http://localhost:7080", address)}
         const imported = await import("tallymark");
-        console.log(String(Object.keys(imported)) === String(Object.keys(require("tallymark")).sort()), imported.Client === Client);
+        console.log(String(Object.keys(imported)) === String(Object.keys(require("tallymark")).sort()),
+          imported.Client === Client);
         }})();""")
     output = await run(
         "node",
@@ -134,7 +143,9 @@ async def test_a_page_of_a_named_site_reads_with_a_token_and_in_no_other_way(tmp
 
             async def asked(key, account=None):
                 return await page.run(f"""import("/index.js").then(({{ Client }}) =>
-                    new Client("{address}", {{ key: {json.dumps(key)}, timeoutMs: {30_000 if key == token else 300} }}).query({json.dumps(account)}, "gb"))
+                    new Client("{address}", {{ key: {json.dumps(key)},
+                      timeoutMs: {30_000 if key == token else 300} }})
+                      .query({json.dumps(account)}, "gb"))
                     .then(({{ total }}) => total, ({{ code }}) => code)""")
 
             await page.load(f"{origin}/")
@@ -280,8 +291,10 @@ async def test_an_edge_worker_stores_events_after_its_answer(tmp_path, client, a
     modules = ", ".join(f'(name = "{name}", esModule = embed "{name}")' for name in names)
     (tmp_path / "worker/config.capnp").write_text(f"""using Workerd = import "/workerd/workerd.capnp";
         const config :Workerd.Config = (
-          services = [(name = "main", worker = (modules = [{modules}], compatibilityDate = "2026-01-01")), (name = "internet", network = (allow = ["local"]))],
-          sockets = [(name = "http", address = "127.0.0.1:{unused_tcp_port}", http = (), service = "main")]);""")
+          services = [(name = "main", worker = (modules = [{modules}], compatibilityDate = "2026-01-01")),
+            (name = "internet", network = (allow = ["local"]))],
+          sockets = [(name = "http", address = "127.0.0.1:{unused_tcp_port}",
+            http = (), service = "main")]);""")
     async with started(BIN / "workerd", "serve", "config.capnp", cwd=tmp_path / "worker"):
         assert await statuses(unused_tcp_port, "/", "/") == [200, 200]
         assert await counted(client, 2) == 2

@@ -141,7 +141,8 @@ async def test_one_service_has_the_same_totals_in_three_ways(client, post, addre
             == ""
         )
         program = f"""import {{ Client }} from "tallymark"; const client = new Client("{url}");
-            for (const [account, type, value] of {json.dumps(usage)}) client.record({{ account, metric: "javascript", value, properties: {{ type }} }});"""
+            for (const [account, type, value] of {json.dumps(usage)})
+              client.record({{ account, metric: "javascript", value, properties: {{ type }} }});"""
         assert await run("node", "--input-type=module", "-e", program, cwd=PACKAGE) == ""
     events = [
         Event(customer, "python", count, properties={"type": kind}, id=number)

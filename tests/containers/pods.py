@@ -64,7 +64,8 @@ class Pod:
             security_opt=["no-new-privileges"],
             mem_limit=self._container["resources"].get("limits", {}).get("memory", "0").removesuffix("i"),
             volumes=[
-                f"{volumes[mount['name']]}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'},nocopy"
+                f"{volumes[mount['name']]}:{mount['mountPath']}:"
+                f"{'ro' if mount.get('readOnly') else 'rw'},nocopy"
                 for mount in mounts
             ],
             network_mode=f"container:{self._sandbox.id}",

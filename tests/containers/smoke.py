@@ -144,7 +144,9 @@ class Ledger:
 
 
 async def alerts_arrive(addresses: list[str]) -> None:
-    """A subscriber is told of every crossing, whichever instance it is connected to, and so is the history."""
+    """A subscriber is told of every crossing, whichever instance it is connected to, and so is the
+    history.
+    """
     async with AsyncClient(addresses) as client:
         with contextlib.suppress(AlreadyExistsError):
             await client.metrics.create(LIMITED)

@@ -14,7 +14,9 @@ FAILOVER_SECONDS_MAX = 60.0
 @pytest.mark.ci
 @pytest.mark.timeout(600)
 async def test_quickstart_and_failover() -> None:
-    """A leader's container is killed: writes to its partitions succeed again, and nothing is lost or doubled."""
+    """A leader's container is killed: writes to its partitions succeed again, and nothing is lost or
+    doubled.
+    """
     async with cluster() as made:
         await smoke(made.addresses)
         ledger = Ledger(made.addresses, accounts_of_partitions(PARTITIONS))
@@ -71,7 +73,9 @@ async def test_leader_that_is_paused_or_cut_off() -> None:
 
 @pytest.mark.timeout(600)
 async def test_graceful_stop() -> None:
-    """Every role ends with status 0 at SIGTERM, under load; a stopped leader has handed its partitions over."""
+    """Every role ends with status 0 at SIGTERM, under load; a stopped leader has handed its partitions
+    over.
+    """
     async with cluster() as made:
         ledger = Ledger(made.addresses, accounts_of_partitions(PARTITIONS))
         async with ledger.writing():

@@ -1,4 +1,6 @@
-"""The compose file of deploy/ comes up healthy and serves; its configuration is what the documentation says."""
+"""The compose file of deploy/ comes up healthy and serves; its configuration is what the documentation
+says.
+"""
 
 import subprocess
 

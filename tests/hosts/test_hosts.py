@@ -32,7 +32,10 @@ NODE_TIMEOUT_S = 5
 
 UVICORN = "uvicorn --port {port} --workers 3 --limit-max-requests 60 --no-access-log "
 GUNICORN = "gunicorn --bind 127.0.0.1:{port} --workers 3 --max-requests 60 --no-control-socket "
-UWSGI = "uwsgi --http-socket 127.0.0.1:{port} --home {prefix} --module flask_app:app --processes 3 --disable-logging "
+UWSGI = (
+    "uwsgi --http-socket 127.0.0.1:{port} --home {prefix} --module flask_app:app "
+    "--processes 3 --disable-logging "
+)
 HOSTS = {
     "uvicorn, FastAPI": UVICORN + "fastapi_app:app",
     "Node's cluster": "node {apps}/node_app.mjs {port}",

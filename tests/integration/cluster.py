@@ -249,7 +249,9 @@ class Cluster:
     # ------------------------------------------------------------ replicas
 
     async def wait_equal(self) -> None:
-        """Wait until every store has a copy of every partition that is a member and has applied all records."""
+        """Wait until every store has a copy of every partition that is a member and has applied all
+        records.
+        """
         state: object = None
         try:
             async with asyncio.timeout(WAIT_SECONDS_MAX):
@@ -277,7 +279,8 @@ class Cluster:
             async with asyncio.timeout(WAIT_SECONDS_MAX):
                 for number in range(PARTITIONS):
                     await self.wait_equal()
-                    while not await self._check_copies(number):  # noqa: ASYNC110 - the loop waits for other processes
+                    # The loop waits for other processes.
+                    while not await self._check_copies(number):  # noqa: ASYNC110
                         await asyncio.sleep(POLL_SECONDS)
         except TimeoutError:
             raise AssertionError("the copies don't come to rest") from None

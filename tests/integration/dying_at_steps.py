@@ -18,8 +18,10 @@ from tallymark_protocol import messages
 from tallymark_runtime.auth.delegation import CallersRights
 
 CHANGES = (
-    messages.CorrectionApply | messages.CorrectionRevert | messages.LoadCreate | messages.LoadApply | messages.LoadRevert
-    | messages.EventVoid | messages.AccountJoin | messages.AccountSeparate | messages.JoinSettle | messages.AdjustmentSettle
+    messages.CorrectionApply | messages.CorrectionRevert | messages.LoadCreate | messages.LoadApply
+    | messages.LoadRevert
+    | messages.EventVoid | messages.AccountJoin | messages.AccountSeparate | messages.JoinSettle
+    | messages.AdjustmentSettle
     | messages.AccountErase
 )  # fmt: skip
 

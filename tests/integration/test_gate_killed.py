@@ -32,7 +32,10 @@ async def test_every_allowed_request_counts_and_no_share_stays(tmp_path):
         async with AsyncClient(server.address) as client:
             await client.metrics.create(MetricSchema(code="requests"))
             await client.features.create(Feature("api", [Draw("requests")], default=Allowance(LIMIT)))
-            url = f"http://{server.address.partition(':')[0]}:{server.environment['TALLYMARK_API_PORT']}/v1/gate/requests"
+            url = (
+                f"http://{server.address.partition(':')[0]}:"
+                f"{server.environment['TALLYMARK_API_PORT']}/v1/gate/requests"
+            )
             for _ in range(3):
                 async with aiohttp.ClientSession(headers={"Tallymark-Account": "acme"}) as http:
                     await asyncio.gather(*(caller(http, url) for _ in range(CALLERS)))

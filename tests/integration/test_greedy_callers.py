@@ -100,7 +100,9 @@ async def go_on(requests, is_over):
 
 
 async def beside(greed, credential, server, requests):
-    """Return how long other callers' requests take while a greedy caller runs, and while its connections end."""
+    """Return how long other callers' requests take while a greedy caller runs, and while its connections
+    end.
+    """
     program = Path(__file__).with_name("greedy_caller.py")
     greedy = await asyncio.create_subprocess_exec(
         sys.executable,

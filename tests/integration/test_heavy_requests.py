@@ -92,7 +92,10 @@ def begin(server: Capped, key: str, method: str, path: str, body: bytes = b"") -
     connection = socket.socket()
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     connection.connect((host, int(port)))
-    head = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {key}\r\nContent-Length: {len(body)}\r\n\r\n"
+    head = (
+        f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {key}\r\n"
+        f"Content-Length: {len(body)}\r\n\r\n"
+    )
     with contextlib.suppress(ConnectionError):  # refused before its body has come
         connection.sendall(head.encode() + body)
     return connection

@@ -87,7 +87,8 @@ class Moving(Dev):
         ]
         coordinator = RemoteCoordinator(store, rng=random.Random(1))
         with contextlib.suppress(UnavailableError):
-            while mover.returncode is None and await coordinator.get(MOVE) is None:  # noqa: ASYNC110 - of another process
+            # Of another process.
+            while mover.returncode is None and await coordinator.get(MOVE) is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
         await coordinator.close()
 

@@ -12,7 +12,8 @@ from ready_made import ReadyMade
 SCRIPT = """
 import os, signal, sys
 # A new interpreter may set these two variables itself.
-print(__name__, os.getpid(), sys.argv[1:], sorted(set(os.environ) - {"LC_CTYPE", "__CF_USER_TEXT_ENCODING"}), os.getcwd(), flush=True)
+print(__name__, os.getpid(), sys.argv[1:], sorted(set(os.environ) - {"LC_CTYPE", "__CF_USER_TEXT_ENCODING"}),
+    os.getcwd(), flush=True)
 print("on standard error", file=sys.stderr)
 if sys.argv[1] == "wait":
     signal.pause()

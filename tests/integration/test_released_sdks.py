@@ -27,8 +27,10 @@ with Client([sys.argv[1]]) as client:
         client.void("acme", "gb", id=f"both {number}", reason="released")
         client.amend("acme", "gb", id=f"old {number}", value=1)
     if hasattr(client, "corrections"):
-        client.corrections.apply(client.corrections.preview("gb", (0, 2**62), account="acme", id_prefix="twice", factor=2), "doubled")
-        client.corrections.apply(client.corrections.preview("gb", (0, 2**62), account="acme", id_prefix="undone"), "undone")
+        client.corrections.apply(client.corrections.preview("gb", (0, 2**62), account="acme",
+            id_prefix="twice", factor=2), "doubled")
+        client.corrections.apply(client.corrections.preview("gb", (0, 2**62), account="acme",
+            id_prefix="undone"), "undone")
         client.corrections.revert("gb", "undone")
         assert client.accounts.join("trial", into="acme").credits == {"plan": 40}
         for level in range(10):

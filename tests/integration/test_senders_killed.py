@@ -68,7 +68,8 @@ async def test_a_month_is_reported_once_though_the_server_is_killed(server):
             for _ in range(DEATHS):
                 taken = len(account.totals)
                 async with asyncio.timeout(60):
-                    while len(account.totals) < taken + 50:  # noqa: ASYNC110 - of other processes there are no events
+                    # Of other processes there are no events.
+                    while len(account.totals) < taken + 50:  # noqa: ASYNC110
                         await asyncio.sleep(0.01)
                 await asyncio.sleep(usage.rng.random() / 10)
                 server.kill()
@@ -76,7 +77,8 @@ async def test_a_month_is_reported_once_though_the_server_is_killed(server):
                 await client.ingest(usage.events(100))
             expected = {key: amount for key, amount in usage.sums.items() if amount}
             async with asyncio.timeout(120):
-                while account.sums() != expected:  # noqa: ASYNC110 - the account's sums have no event to wait for
+                # The account's sums have no event to wait for.
+                while account.sums() != expected:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
             await asyncio.sleep(1)  # a report too many would come in this time
             assert account.sums() == expected

@@ -50,7 +50,8 @@ async def test_exactly_what_was_granted_is_taken(tmp_path):
             callers = [asyncio.create_task(take_all_there_is()) for _ in range(CALLERS)]
             for number in range(1, KILLS + 1):
                 async with asyncio.timeout(60):
-                    while len(taken) < GRANTED * number // (KILLS + 1):  # noqa: ASYNC110  # a kill needs no exact moment
+                    # A kill needs no exact moment.
+                    while len(taken) < GRANTED * number // (KILLS + 1):  # noqa: ASYNC110
                         await asyncio.sleep(0.01)
                 leader = cluster.store((await cluster.wait_leaders())[partition])
                 leader.kill()
@@ -111,7 +112,8 @@ async def test_overage_is_exact_and_no_hard_limit_is_passed(tmp_path):
             callers = [asyncio.create_task(take()) for _ in range(CALLERS)]
             for number in range(1, KILLS + 1):
                 async with asyncio.timeout(60):
-                    while len(calls) > total - total * number // (KILLS + 1):  # noqa: ASYNC110  # a kill needs no exact moment
+                    # A kill needs no exact moment.
+                    while len(calls) > total - total * number // (KILLS + 1):  # noqa: ASYNC110
                         await asyncio.sleep(0.01)
                 leader = cluster.store((await cluster.wait_leaders())[number % PARTITIONS])
                 leader.kill()

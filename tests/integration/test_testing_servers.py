@@ -144,7 +144,10 @@ def test_the_command_of_another_environment_serves_and_ignores_the_developers_se
 async def test_the_server_and_its_data_end_with_a_killed_test_run(tmp_path):
     temporary = tmp_path / "temporary"
     temporary.mkdir()
-    program = "import os; from tallymark.testing import Server; Server().__enter__(); print(*os.listdir(os.environ['TMPDIR']), flush=True); os._exit(1)"
+    program = (
+        "import os; from tallymark.testing import Server; Server().__enter__(); "
+        "print(*os.listdir(os.environ['TMPDIR']), flush=True); os._exit(1)"
+    )
     environment = os.environ | {"TMPDIR": str(temporary)}
     done = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", program], env=environment, capture_output=True, text=True

@@ -115,7 +115,9 @@ def recover(disk: MemoryDisk) -> tuple[State, list[str]]:
 
 
 def last_record(data: Path) -> Last:
-    """Find the last record of ACCOUNT's partition, and check that it is alone in the last group of records."""
+    """Find the last record of ACCOUNT's partition, and check that it is alone in the last group of
+    records.
+    """
     wal, _ = open_wal(in_memory(files_of(data)).at("wal"), new_log_id=bytes(16), config=CONFIG)
     index = wal.partitions[PARTITION]
     row = index.row(len(index) - 1)
@@ -331,7 +333,9 @@ async def test_torn_through_the_process(server):
 
 @pytest.mark.ci
 async def test_damaged_through_the_process(server):
-    """With a damaged record the server serves all other partitions; the error names the file and the remedy."""
+    """With a damaged record the server serves all other partitions; the error names the file and the
+    remedy.
+    """
     prepared = await prepare(server, checkpoint=False, marker=True)
     last = prepared.last
     path = server.data / "store" / "wal" / last.file

@@ -1,4 +1,6 @@
-"""16 applications share an outbox, and track and take for 200 accounts, while they and the server are killed."""
+"""16 applications share an outbox, and track and take for 200 accounts, while they and the server are
+killed.
+"""
 
 import asyncio
 import itertools

@@ -139,7 +139,9 @@ def live(server, calls, use):
 
 
 class Watched:
-    """Stores events, and notes the first days on which the server has counted overage, or has refused a take."""
+    """Stores events, and notes the first days on which the server has counted overage, or has refused a
+    take.
+    """
 
     def __init__(self, client, zone):
         self._client, self._zone = client, ZoneInfo(zone)

@@ -230,7 +230,8 @@ class _Responses(_Call):
         details = {"cached_tokens": self.read, "cache_write_tokens": self.written}
         usage = {
             "input_tokens": self.input, "input_tokens_details": details, "output_tokens": self.output,
-            "output_tokens_details": {"reasoning_tokens": self.output // 2}, "total_tokens": self.input + self.output,
+            "output_tokens_details": {"reasoning_tokens": self.output // 2},
+            "total_tokens": self.input + self.output,
         }  # fmt: skip
         head = {"id": "r", "object": "response", "created_at": 1, "model": self.model, "status": "completed"}
         return self.counted(
@@ -258,7 +259,8 @@ class _Messages(_Call):
 
     def _message(self, content, output):
         usage = {
-            "input_tokens": self.of_input["input"], "cache_read_input_tokens": self.read, "cache_creation_input_tokens": self.written,
+            "input_tokens": self.of_input["input"], "cache_read_input_tokens": self.read,
+            "cache_creation_input_tokens": self.written,
             "cache_creation": {"ephemeral_5m_input_tokens": self.written, "ephemeral_1h_input_tokens": 0},
             "output_tokens": output, "service_tier": "standard",
         }  # fmt: skip

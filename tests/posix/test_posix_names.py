@@ -10,7 +10,10 @@ from .linux_names import GLIBC_NAMES, LINUX_NAMES
 
 ROOT = Path(__file__).parents[2]
 # These exist on macOS, but do something else there.
-DIFFERENT = r"os\.fsync\b|os\.O_D?SYNC\b|sys\.platform|\.ru_maxrss|\.madvise\(|RLIMIT_(DATA|AS)\b|signal\.SIGIO\b|CDLL\(None"
+DIFFERENT = (
+    r"os\.fsync\b|os\.O_D?SYNC\b|sys\.platform|\.ru_maxrss|\.madvise\("
+    r"|RLIMIT_(DATA|AS)\b|signal\.SIGIO\b|CDLL\(None"
+)
 UNPORTABLE = re.compile(
     "|".join(
         [

@@ -270,7 +270,9 @@ class Oracle:
         self._db.close()
 
     def place(self, offsets: Sequence[int | None]) -> None:
-        """Set the offset of each stored fact, which gives the order within an account; None: not stored yet."""
+        """Set the offset of each stored fact, which gives the order within an account; None: not stored
+        yet.
+        """
         columns = {
             "place": np.array([-1 if offset is None else offset for offset in offsets], dtype=np.int64)
         }
@@ -342,7 +344,10 @@ class Oracle:
                 f"SELECT {inner}, count(*) AS n, {latest} AS last FROM (SELECT {keys}* FROM ({selected})) "
                 f"GROUP BY {inner}"
             )
-            sql = f"SELECT {', '.join([*names, 'sum(n)', f'count(*) FILTER (last <> {REMOVE})'])} FROM ({sql}){by}"
+            sql = (
+                f"SELECT {', '.join([*names, 'sum(n)', f'count(*) FILTER (last <> {REMOVE})'])} "
+                f"FROM ({sql}){by}"
+            )
             found = self.rows(sql, parameters)
             return {row[:-2]: Answer(count=int(row[-2]), unique=row[-1]) for row in found if row[-2]}
         else:

@@ -54,7 +54,9 @@ def check_order(alerts: list[Alert]) -> None:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 async def test_a_consumer_that_crashes_misses_nothing(tmp_path: Path, seed: int) -> None:
-    """A consumer saves its offsets now and then, dies anywhere, and goes on from the saved ones, under load."""
+    """A consumer saves its offsets now and then, dies anywhere, and goes on from the saved ones, under
+    load.
+    """
     rng = random.Random(seed)
     accounts = [rng.randrange(2**64) for _ in range(40)]
     seen: list[Alert] = []
@@ -107,7 +109,9 @@ async def test_a_consumer_that_crashes_misses_nothing(tmp_path: Path, seed: int)
 
 
 async def test_positions_and_ids_last_over_restarts(tmp_path: Path) -> None:
-    """After a restart alerts have the same positions and ids, and a client's subscription goes on by itself."""
+    """After a restart alerts have the same positions and ids, and a client's subscription goes on by
+    itself.
+    """
     settings = Settings(port=0, data_dir=str(tmp_path / "data"))
     accounts = list(range(30))
     async with dev.running(settings) as node:

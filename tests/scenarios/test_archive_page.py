@@ -1,4 +1,6 @@
-"""The archive is as its reference page describes it: its files alone are enough to count a customer's month."""
+"""The archive is as its reference page describes it: its files alone are enough to count a customer's
+month.
+"""
 
 from __future__ import annotations
 

@@ -253,7 +253,9 @@ async def compare_all(check, meter, questions):
     ],
 )
 async def test_history_is_counted_exactly(tmp_path, order, sizes, partition_count, archive, spills):
-    """Every answer about the history equals the oracle's, in every order and batching, with repeats and cuts."""
+    """Every answer about the history equals the oracle's, in every order and batching, with repeats and
+    cuts.
+    """
     rng = random.Random(f"{order} {sizes}")
     facts = history_facts(is_short=order == "short")
     numbers = list(range(len(facts)))

@@ -1,4 +1,6 @@
-"""The README's program and the quickstart run on one data folder: again, in any order, and in any language."""
+"""The README's program and the quickstart run on one data folder: again, in any order, and in any
+language.
+"""
 
 from __future__ import annotations
 

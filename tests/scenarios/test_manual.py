@@ -1,4 +1,6 @@
-"""The manual and the README: every snippet runs, every command exists, and the generated pages are current."""
+"""The manual and the README: every snippet runs, every command exists, and the generated pages are
+current.
+"""
 
 from __future__ import annotations
 

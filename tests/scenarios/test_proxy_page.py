@@ -70,7 +70,9 @@ class Site:
                 yield http
 
     async def total(self, account, expected):
-        """Wait until the gate has stored its takes and released its shares, and return the account's usage."""
+        """Wait until the gate has stored its takes and released its shares, and return the account's
+        usage.
+        """
         async with asyncio.timeout(30):
             while (found := await self.client.entitlement(account, "api")).held or found.used < expected:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)

@@ -1,4 +1,6 @@
-"""The tests of the page guides/test-your-billing.md pass in a project of their own, under the real runners."""
+"""The tests of the page guides/test-your-billing.md pass in a project of their own, under the real
+runners.
+"""
 
 import os
 import subprocess

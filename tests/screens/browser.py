@@ -35,9 +35,13 @@ _FRAMED_TEXT = """[document.body, document.querySelector("tallymark-usage")?.sha
     .map((one) => one?.innerText ?? "").join("")"""
 _AXE = """axe.run({ resultTypes: ["violations"] }).then(({ violations }) => violations
     .filter(({ impact }) => impact === "serious" || impact === "critical")
-    .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`)))"""
+    .flatMap(({ id, nodes }) =>
+      nodes.map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`)))"""
 # Keeps the files that a page saves.
-SAVED = "const make = URL.createObjectURL; window.saved = []; URL.createObjectURL = (blob) => { saved.push(blob); return make.call(URL, blob); }"
+SAVED = (
+    "const make = URL.createObjectURL; window.saved = []; "
+    "URL.createObjectURL = (blob) => { saved.push(blob); return make.call(URL, blob); }"
+)
 
 
 class NavigatedError(AssertionError):
@@ -147,8 +151,10 @@ class Page:
     async def click(self, text):
         """Click the link or button with a text."""
         found = await self.run(
-            f"""(() => {{ const found = [...document.querySelectorAll("a, button, summary")].find((one) => one.textContent === {json.dumps(text)});
-            found?.dispatchEvent(new MouseEvent("click", {{ bubbles: true, cancelable: true }})); return Boolean(found); }})()"""
+            f"""(() => {{ const found = [...document.querySelectorAll("a, button, summary")]
+              .find((one) => one.textContent === {json.dumps(text)});
+            found?.dispatchEvent(new MouseEvent("click", {{ bubbles: true, cancelable: true }}));
+            return Boolean(found); }})()"""
         )
         assert found, f"no link or button has the text {text!r}"
         return await self.settled()

@@ -155,7 +155,10 @@ async def test_a_bill_with_many_lines_scrolls_beside_its_account(world):
 async def test_a_dialog_takes_the_focus_and_returns_it_to_its_row(world):
     """The change replaces the row whose button has opened the dialog."""
     client, page, base = world
-    focused = "document.activeElement.dataset.opens ?? (document.activeElement.name || document.activeElement.textContent)"
+    focused = (
+        "document.activeElement.dataset.opens "
+        "?? (document.activeElement.name || document.activeElement.textContent)"
+    )
     await page.go(f"{base}#/plans")
     await submit(page, "metric calls", "Change the metric", {"name": "Calls"})
     await confirm(page, "Change the metric")

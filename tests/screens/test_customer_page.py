@@ -14,7 +14,10 @@ from .customer_scene import USAGE, fill, other_site, serving, settings_of, shown
 
 pytestmark = pytest.mark.ci
 
-LOGO = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 3 1" width="120" height="40"><rect width="3" height="1"/></svg>'
+LOGO = (
+    '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 3 1" width="120" height="40">'
+    '<rect width="3" height="1"/></svg>'
+)
 
 
 @pytest.fixture

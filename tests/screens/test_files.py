@@ -34,7 +34,8 @@ async def screen(tmp_path):
 async def drop(page, name, *rows):
     await page.run(f"""{{ const dataTransfer = new DataTransfer();
         dataTransfer.items.add(new File([{json.dumps(chr(10).join(rows))}], {json.dumps(name)}));
-        document.querySelector(".drop").dispatchEvent(new DragEvent("drop", {{ dataTransfer, cancelable: true }})); }}""")
+        document.querySelector(".drop")
+          .dispatchEvent(new DragEvent("drop", {{ dataTransfer, cancelable: true }})); }}""")
 
 
 async def press(page, text):

@@ -44,7 +44,10 @@ OF_USAGE = ["metrics/tokens", f"accounts/{ACCOUNT}/tokens", f"events?account={AC
 OF_PLANS = ["plans/team", "bills", f"accounts/{sample.ACCOUNTS[1]}", f"bills/{sample.ACCOUNTS[1]}"]
 CLOSE = "document.querySelector('dialog')?.close()"
 OPENERS = "[...document.querySelectorAll('[data-opens]')]"
-UNFOLD = "document.querySelectorAll('details:not(.arrival), .arrival:first-child').forEach((one) => { one.open = true; })"
+UNFOLD = (
+    "document.querySelectorAll('details:not(.arrival), .arrival:first-child')"
+    ".forEach((one) => { one.open = true; })"
+)
 
 
 async def flaws_of(page):
@@ -203,7 +206,8 @@ async def test_the_check_finds_flaws():
     async with browser() as page:
         await page.run(
             """document.body.style.background = "white";
-            document.body.innerHTML = '<main style="width: 99px"><p style="color: #888">faint</p><p style="margin: -34px 0 0">above</p>'
+            document.body.innerHTML = '<main style="width: 99px"><p style="color: #888">faint</p>'
+              + '<p style="margin: -34px 0 0">above</p>'
               + '<p style="width: 9999px; text-align: right">far</p></main>'"""
         )
         found = " ".join(await page.run(FLAWS))

@@ -359,7 +359,8 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
 async def drop(page, rows):
     await page.run(f"""{{ const dataTransfer = new DataTransfer();
         dataTransfer.items.add(new File([{json.dumps(chr(10).join(rows))}], "gb.csv"));
-        document.querySelector(".drop").dispatchEvent(new DragEvent("drop", {{ dataTransfer, cancelable: true }})); }}""")
+        document.querySelector(".drop")
+          .dispatchEvent(new DragEvent("drop", {{ dataTransfer, cancelable: true }})); }}""")
 
 
 async def test_a_file_that_would_lose_usage_asks_first(world):

@@ -134,7 +134,10 @@ async def test_a_month_is_compared_with_the_whole_month_before(node):
         assert "before: 4 (October 2026)" in await page.click("tokens")
         await page.click("model")
         await page.click("model")
-        rows = "[...document.querySelectorAll('tbody')].map((one) => one.innerText).find((one) => one.includes('large'))"
+        rows = (
+            "[...document.querySelectorAll('tbody')].map((one) => one.innerText)"
+            ".find((one) => one.includes('large'))"
+        )
         assert (await page.run(rows)).startswith("large")
         for _ in range(2):
             await page.click("November 2026")
@@ -354,7 +357,9 @@ async def test_a_sender_says_what_it_has_not_reported(tmp_path):
 
 
 async def test_an_accounts_plan_is_shown_by_its_own_month(node):
-    """Support sees overage, refusals and alerts; the customer's page goes from month to month of the account."""
+    """Support sees overage, refusals and alerts; the customer's page goes from month to month of the
+    account.
+    """
     async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
         await client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM))
         await client.features.create(Feature("batch", [Draw("jobs")], alert_at_percent=[80]))

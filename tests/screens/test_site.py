@@ -27,10 +27,12 @@ FIRST_PAGES = {
 # Clears the last results, types a query until the index is loaded, and returns the address of the first
 # result.
 _SEARCH = """async (query) => {
-  const dialog = () => [...document.querySelectorAll("*")].find((one) => one.shadowRoot?.querySelector("input"))?.shadowRoot;
+  const dialog = () => [...document.querySelectorAll("*")]
+    .find((one) => one.shadowRoot?.querySelector("input"))?.shadowRoot;
   const first = () => dialog()?.querySelector("a[href*='?h=']")?.href;
   const type = (value) => {
-    if (dialog()) Object.assign(dialog().querySelector("input"), { value }).dispatchEvent(new Event("input", { bubbles: true }));
+    if (dialog()) Object.assign(dialog().querySelector("input"), { value })
+      .dispatchEvent(new Event("input", { bubbles: true }));
     return new Promise((done) => setTimeout(done, 100));
   };
   while (first()) await type("");

@@ -93,7 +93,10 @@ async def test_the_log_has_each_refused_event_once_and_finds_ids(world):  # noqa
             ]
         }
         assert (await session.post("/otlp/v1/metrics", json=export)).status == 200
-    lines = "[...document.querySelectorAll('.arrival summary')].map((one) => one.innerText.split('\\n').slice(1, 4))"
+    lines = (
+        "[...document.querySelectorAll('.arrival summary')]"
+        ".map((one) => one.innerText.split('\\n').slice(1, 4))"
+    )
     assert "otlp:jobs.done" in await page.go(f"{base}#/log?refused=true")
     assert sorted(await page.run(lines)) == [["refused", "acme", "gb"], ["refused", "acme", "gbs"]]
     for name, wanted in (("first", ["refused", "stored"]), ("typo", ["refused"]), ("7", ["stored"])):

@@ -42,7 +42,8 @@ SPY = """
 window.complaints = []; console.error = (text) => complaints.push(String(text));
 window.requests = 0; const send = fetch; window.fetch = (...given) => (requests++, send(...given));
 window.timers = new Map(); const [set, clear] = [setTimeout, clearTimeout];
-window.setTimeout = (work, ms) => { const id = set(() => (timers.delete(id), work()), ms); timers.set(id, ms); return id; };
+window.setTimeout = (work, ms) => { const id = set(() => (timers.delete(id), work()), ms);
+  timers.set(id, ms); return id; };
 window.clearTimeout = (id) => (timers.delete(id), clear(id));
 """
 

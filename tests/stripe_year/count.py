@@ -219,7 +219,10 @@ class Count:
             figures["periods disturbed" if period in disturbed else "periods undisturbed"] += 1
             figures["periods with overage"] += bool(due[period])
             if period not in disturbed and billed[period] != due[period]:
-                yield f"the period from {shown(period.start_s)}: {due[period]} {feature} due, {billed[period]} invoiced"
+                yield (
+                    f"the period from {shown(period.start_s)}: "
+                    f"{due[period]} {feature} due, {billed[period]} invoiced"
+                )
         for one in listed:
             if one.amount and not self._periods_in(one) & disturbed:
                 yield f"{shown(one.start_s)}: {one.amount} {feature} listed in an undisturbed period"

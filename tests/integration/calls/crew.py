@@ -64,7 +64,10 @@ class Call:
         terms = ", ".join(f"{key}={value!r}" for key, value in self.terms.items())
         told = f"{self.outcome} {'' if self.value is None else self.value} {self.error[:200]}".strip()
         more = ", killed" * self.was_killed + ", kept" * self.is_kept
-        return f"{self.began_ns / 1e9:.3f}-{self.ended_ns / 1e9:.3f} by {self.by}: {self.name}({terms}): {told}{more}"
+        return (
+            f"{self.began_ns / 1e9:.3f}-{self.ended_ns / 1e9:.3f} by {self.by}: "
+            f"{self.name}({terms}): {told}{more}"
+        )
 
 
 class Member:
@@ -181,7 +184,8 @@ class Crew:
     async def wait_kept(self, seconds: float) -> None:
         """Wait until the living processes have carried out what they have said."""
         async with asyncio.timeout(seconds):
-            while any(member.promised for member in self.members):  # noqa: ASYNC110 - the processes tell it one by one
+            # The processes tell it one by one.
+            while any(member.promised for member in self.members):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
     async def close(self) -> None:

@@ -156,7 +156,9 @@ async def job(desk: Desk) -> None:
 
 
 async def grants(desk: Desk) -> None:
-    """A payment is told twice, and the grant is changed by two processes, while the account goes on using it."""
+    """A payment is told twice, and the grant is changed by two processes, while the account goes on using
+    it.
+    """
     rng = desk.rng
     paid: dict[str, Any] = {"feature": "credits", "amount": 20, "id": "paid"}
     other = paid | {"amount": 21} if rng.random() < 0.2 else paid

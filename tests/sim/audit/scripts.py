@@ -207,7 +207,8 @@ class Script:
 
 
 SCRIPTS = (
-    Script.subscriptions, Script.caps, Script.grants, Script.voids, Script.definitions, Script.loads, Script.keys,
+    Script.subscriptions, Script.caps, Script.grants, Script.voids, Script.definitions, Script.loads,
+    Script.keys,
     Script.migration, Script.correction, Script.closing, Script.settlement, Script.joins,
 )  # fmt: skip
 

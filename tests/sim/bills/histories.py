@@ -1,4 +1,6 @@
-"""A random history of two accounts: each step is a call of the SDK, and the same change of the model's facts."""
+"""A random history of two accounts: each step is a call of the SDK, and the same change of the model's
+facts.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,10 @@ def _add(
     plan, version, is_trial, is_yearly = line
     for name, amount in amounts.items():
         if start < end and (name, plan) != ("seats", DEFAULT_PLAN):
-            subject = f"{name} of {plan} {version}{' on trial' * is_trial}{' yearly' * is_yearly} from {start:%F %T}"
+            subject = (
+                f"{name} of {plan} {version}{' on trial' * is_trial}{' yearly' * is_yearly} "
+                f"from {start:%F %T}"
+            )
             figures.add(account, subject, end, amount)
 
 

@@ -218,7 +218,9 @@ class Subscriber:
     # ------------------------------------------------------------ steps
 
     async def begin(self, before: dt.datetime, zone: str) -> None:
-        """Subscribe from an instant before all usage, which gives the account its billing day if it has none."""
+        """Subscribe from an instant before all usage, which gives the account its billing day if it has
+        none.
+        """
         rng, billing = self._rng, self._facts.billing
         fact = Fact("plan", self.now, "", rng.choice(PLANS[BASE][:3]))
         months = billing.get(self._account, Months([(FIRST, Anchor(rng.choice((9, 17)), zone))]))

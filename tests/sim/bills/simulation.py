@@ -162,8 +162,10 @@ class BillSimulation(RoundSimulation):
         await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get("sum")))
         coordinator = SimCoordinator(self.etcd, "auditor", self.cluster.auditor.loop)
         self._sender = Sender(
-            kind="cloudevents", url="", secret="", metric_code="sum", metric_uid=metric_of(await coordinator.get(metric_key("sum"))).uid,
-            event_name="usage", name="", account_ids=[], accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="",
+            kind="cloudevents", url="", secret="", metric_code="sum",
+            metric_uid=metric_of(await coordinator.get(metric_key("sum"))).uid,
+            event_name="usage", name="", account_ids=[], accounts=[], decimals=None, is_count=False,
+            ledger_uid=1, cluster_id="",
             start_ns=to_ns(_START.replace(hour=0) - 40 * DAY), created_at_ns=EPOCH_NS,
         )  # fmt: skip
         if self.options.sender:

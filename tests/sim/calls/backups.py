@@ -73,7 +73,9 @@ class _WholeAccount(Call):
 def successor_cluster(
     simulation: Any, prefix: str, partitions: int, settings: Mapping[str, Any] | None = None
 ) -> tuple[Cluster, Process, random.Random]:
-    """Return an empty cluster as a restore or a move fills it, its only store, and randomness for filling it."""
+    """Return an empty cluster as a restore or a move fills it, its only store, and randomness for filling
+    it.
+    """
     rng = random.Random(simulation.rng.getrandbits(64))
     cluster = Cluster(
         simulation,

@@ -230,7 +230,9 @@ class Caller(Role):
 
     @property
     def has_promised(self) -> bool:
-        """Whether the client still has to store or take back what it has told its caller without an answer."""
+        """Whether the client still has to store or take back what it has told its caller without an
+        answer.
+        """
         tracker, refused = self.client._tracker, self.client._unanswered._refused
         return bool(tracker and tracker.finished < tracker.appended) or any(
             not one.is_needed for one in refused

@@ -35,8 +35,10 @@ from .roles import Caller, simulated_clocks
 from .scripts import API, KINDS, Kind, draw_calls, draw_kinds
 
 STORE_FAULTS = (
-    "power", "kill", "kill_in_write", "kill_all", "stop", "freeze", "cut_one_way", "isolate", "cut_from_etcd", "slow_disk",
-    "sync_error", "etcd_away", "etcd_flaky", "end_lease", "end_lease_at_creation", "kill_at_creation", "storm", "checkpoint",
+    "power", "kill", "kill_in_write", "kill_all", "stop", "freeze", "cut_one_way", "isolate", "cut_from_etcd",
+    "slow_disk",
+    "sync_error", "etcd_away", "etcd_flaky", "end_lease", "end_lease_at_creation", "kill_at_creation",
+    "storm", "checkpoint",
 )  # fmt: skip
 EARLY_SHARE = 0.2  # the share of seeds with faults from the first moment on
 BACKUPS_SHARE = 0.2  # the share of seeds with a backup

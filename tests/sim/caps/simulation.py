@@ -50,9 +50,11 @@ class CapSimulation(CallSimulation):
         rng = self.rng
         caps = [
             Cap("minute", rng.randint(25, 60), "minute"),
-            Cap("member", rng.randint(8, 16), "minute", per="member", amounts={"m1": 20, "m3": 4}, if_missing="share"),
+            Cap("member", rng.randint(8, 16), "minute", per="member", amounts={"m1": 20, "m3": 4},
+                if_missing="share"),
             Cap("large", rng.randint(25, 50), "2 minutes", from_first_use=True, where={"model": "large"}),
-            Cap("session", rng.randint(12, 24), "minute", from_first_use=True, per="member", if_missing="share"),
+            Cap("session", rng.randint(12, 24), "minute", from_first_use=True, per="member",
+                if_missing="share"),
         ]  # fmt: skip
         limits = [rng.choice((100, 160, 10_000)) for _ in range(options.count)]
         self._callers = Callers(self._new_rng(), self._store_times, caps, limits=limits, members=5)

@@ -110,7 +110,9 @@ class CorrectionSimulation(CallSimulation):
         self._configure(self.cluster)
 
     def _configure(self, cluster: Cluster) -> None:
-        """Have the stores archive events soon and drop them from their logs; in some seeds they spill cells."""
+        """Have the stores archive events soon and drop them from their logs; in some seeds they spill
+        cells.
+        """
         for process in cluster.processes.values():
             process._archive_rng = _Hasty(self.rng.getrandbits(64))
             process.config = msgspec.structs.replace(

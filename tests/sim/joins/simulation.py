@@ -304,7 +304,9 @@ class JoinSimulation(CallSimulation):
         self._voided.add(str(event.id))
 
     async def _correct_takes(self, client: AsyncClient) -> None:
-        """Void or amend some takes, whose credits may have moved many times since, and let the gateways poll."""
+        """Void or amend some takes, whose credits may have moved many times since, and let the gateways
+        poll.
+        """
         for account, name, value in self.rng.sample(self._takes, min(len(self._takes), _CORRECTED)):
             with contextlib.suppress(NotFoundError):  # the take was refused or lost
                 if self.rng.random() < 0.7:
@@ -394,7 +396,9 @@ class JoinSimulation(CallSimulation):
         }
 
     async def _events(self, client: AsyncClient) -> tuple[set[str], set[str]]:
-        """Return the ids of the stored events, and of the voided ones: callers that gave up don't know them."""
+        """Return the ids of the stored events, and of the voided ones: callers that gave up don't know
+        them.
+        """
         stored, voided = set(), set()
         for account in self._accounts:
             for code in METRICS:
@@ -471,7 +475,9 @@ class JoinSimulation(CallSimulation):
 
 
 def _let_archive(cluster: Cluster) -> None:
-    """Have the stores of a cluster that doesn't run yet archive events soon, and drop them from their logs."""
+    """Have the stores of a cluster that doesn't run yet archive events soon, and drop them from their
+    logs.
+    """
     for process in cluster.processes.values():
         process.config = msgspec.structs.replace(
             process.config,

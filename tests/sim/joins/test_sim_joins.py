@@ -1,4 +1,6 @@
-"""Joins and separations while everything fails: all reads are those of a plain count, and credits move once."""
+"""Joins and separations while everything fails: all reads are those of a plain count, and credits move
+once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""KEY-1 holds while keys change and everything fails, and the simulator catches each defect that breaks it."""
+"""KEY-1 holds while keys change and everything fails, and the simulator catches each defect that breaks
+it.
+"""
 
 from __future__ import annotations
 

@@ -60,8 +60,10 @@ class Reporting:
         """Create the sender's ledger."""
         await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get(self._code)))
         sender = Sender(
-            kind="cloudevents", url="", secret="", metric_code=self._code, metric_uid=1, event_name="usage", name="", account_ids=[],
-            accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="", start_ns=self._job.used_ns - HOUR_NS, created_at_ns=self._job.used_ns,
+            kind="cloudevents", url="", secret="", metric_code=self._code, metric_uid=1, event_name="usage",
+            name="", account_ids=[],
+            accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="",
+            start_ns=self._job.used_ns - HOUR_NS, created_at_ns=self._job.used_ns,
         )  # fmt: skip
         usage = ClusterUsage(_SENDER_ID, sender, client)
         self._reporter = Reporter(_SENDER_ID, sender, UTC, usage, self, None, clock, rng)

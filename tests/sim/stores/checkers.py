@@ -458,7 +458,9 @@ class Checkers:
             )
 
     def _had(self, number: int, copy_id: str, end: int, epoch: int) -> bool:
-        """Return whether a copy that has just been replaced had this log up to `end` when it acknowledged it."""
+        """Return whether a copy that has just been replaced had this log up to `end` when it acknowledged
+        it.
+        """
         gone = self._gone.get((number, copy_id))
         if gone is None or gone.end < end or self._world.now_ns - gone.at_ns >= 3 * SECOND:
             return False

@@ -43,7 +43,9 @@ class Metrics:
         return 0 if item is None else item.create_revision
 
     def check(self, part: Part) -> None:
-        """Check an answer against the metrics that exist now, and that existed when its chunk was first sent."""
+        """Check an answer against the metrics that exist now, and that existed when its chunk was first
+        sent.
+        """
         assert part.outcome is not None
         base, exceptions = part.outcome
         reasons = {index: reason for index, reason, _ in exceptions}

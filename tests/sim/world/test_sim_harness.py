@@ -350,7 +350,8 @@ def test_a_copy_that_is_gone_counts_for_what_it_had_only() -> None:
     checkers._gone[0, "old"] = Gone(20, machine.world.now_ns, epochs)
     assert epochs == {10: 3, 15: 3, 16: 4, 20: 4, 22: 7}
     for end, epoch, had in (
-        (5, 9, True), (10, 3, True), (10, 2, False), (15, 3, True), (15, 4, False), (17, 4, False), (20, 4, True),
+        (5, 9, True), (10, 3, True), (10, 2, False), (15, 3, True), (15, 4, False), (17, 4, False),
+        (20, 4, True),
         (20, 7, False), (22, 7, False),
     ):  # fmt: skip
         assert checkers._had(0, "old", end, epoch) is had, (end, epoch)
