@@ -51,7 +51,7 @@ from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_documents.problems import ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_protocol.rules.access import Grants
+from tallymark_protocol.rules.access import Permissions
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.auth.access import Guard
@@ -281,11 +281,11 @@ class ApiService:
             gate.show_proxys_key(request)
         self._executor.identify(request)
 
-    def _permissions_of_proxy(self, request: Request) -> Grants:
-        grants, digest = self._executor.permissions_of(request)
+    def _permissions_of_proxy(self, request: Request) -> Permissions:
+        permissions, digest = self._executor.permissions_of(request)
         if not digest:  # a key shows that no page has pointed a name of its own at this address
             self._origins.checked_host(request, "Or have the proxy send a key")
-        return grants
+        return permissions
 
     def _handle_at_once(self, connection: HttpConnection, request: Request) -> bool:
         """Answer a proxy's sub-request from a share, and return whether that was possible."""
@@ -308,9 +308,9 @@ class ApiService:
         self.counters.under_way += 1
         request.unread = None
         try:
-            grants = self._permissions_of_proxy(request)
+            permissions = self._permissions_of_proxy(request)
             await self._surroundings()
-            status, lines, body = await self._gate.answer(request, grants)
+            status, lines, body = await self._gate.answer(request, permissions)
         except Exception as error:
             headers = {"Content-Type": "application/problem+json"}
             status, body, _ = _refusal(self._gate_faults.reported(error, began_ns), request, headers)

@@ -142,7 +142,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import Event, MetricSchema
 from tallymark_protocol.rules.access import (
     EVERYTHING,
-    Grants,
+    Permissions,
     Right,
     covers_feature,
     hide_others,
@@ -302,7 +302,7 @@ class GatewayCalls:
         if isinstance(call, ClusterRecover):  # the remedy for what the next two lines refuse
             return await self.cluster.answer(call)
         self.cluster.check_not_lost()
-        covered = self._grants(connection).metrics
+        covered = self._permissions(connection).metrics
         try:
             with self._audited.auditing(connection, call):
                 answer = partial(self._answer, connection)
@@ -322,9 +322,9 @@ class GatewayCalls:
         if isinstance(call, LevelSet):
             return await self._single_changes.set_level(call, self._core.metrics_revision)
         if isinstance(call, ShareGet):
-            return await self._shares.answer(call, self._grants(connection))
+            return await self._shares.answer(call, self._permissions(connection))
         if isinstance(call, ModelQuoteGet):
-            return await self._known.quote(call, self._grants(connection))
+            return await self._known.quote(call, self._permissions(connection))
         if isinstance(call, SharesCheck):
             return await self._shares.check(call)
         if isinstance(call, EventFind | EventVoid):
@@ -341,7 +341,7 @@ class GatewayCalls:
                 raise InvalidRequestError(
                     f"a call checks at most {limits.REQUEST_EVENTS_MAX} accounts and metrics"
                 )
-            return IngestChecked(ingest_refusals(self._grants(connection), call.subjects))
+            return IngestChecked(ingest_refusals(self._permissions(connection), call.subjects))
         if isinstance(call, OperationSubmit):
             return await self._submit(connection, call)
         if isinstance(call, OperationsCheck):
@@ -357,7 +357,7 @@ class GatewayCalls:
                 await self._check_decimals(connection, call.schema)
             known = self._admin.sources_revision
             try:
-                result = await self._admin.answer(call, self._grants(connection).metrics)
+                result = await self._admin.answer(call, self._permissions(connection).metrics)
             finally:
                 # The caller's next events are to be judged by the metric as it now is, even if this call
                 # changed nothing.
@@ -387,7 +387,7 @@ class GatewayCalls:
         if isinstance(call, CapCall):
             return await self._answer_cap_call(connection, call)
         if isinstance(call, JoinCall):
-            return await self._joins.answer(call, self._grants(connection))
+            return await self._joins.answer(call, self._permissions(connection))
         if isinstance(call, ErasureCall):
             return await self._erasures.answer(
                 call, partial(self._erasure_operation, self.actor_of(connection))
@@ -405,13 +405,13 @@ class GatewayCalls:
         if isinstance(call, FeatureUsageCall):
             found = await self._with_entry(connection, call, partial(self._feature_usage.answer, call))
             is_hidden = isinstance(found, RefusalsResult) and not covers_feature(
-                self._grants(connection), found.feature
+                self._permissions(connection), found.feature
             )
             return RefusalsResult() if is_hidden else found
         if isinstance(call, KEY_CALLS):
             caller = connection.caller or ANYBODY
             issuer = call.issuer if isinstance(call, KeyToken) and caller.is_node else caller.digest
-            return await self._keys.answer(call, self._grants(connection), issuer)
+            return await self._keys.answer(call, self._permissions(connection), issuer)
         if isinstance(
             call,
             ClusterStatus | ClusterDrain | ClusterRebalance | ClusterReplace | ClusterEndRestore,
@@ -450,28 +450,30 @@ class GatewayCalls:
     ) -> Message:
         found = await self._with_entry(connection, call, partial(self._subscriptions.answer, call))
         if isinstance(found, EntitlementsResult):
-            grants = self._grants(connection)
+            permissions = self._permissions(connection)
             return EntitlementsResult(
-                {code: one for code, one in found.features.items() if covers_feature(grants, code)}
+                {code: one for code, one in found.features.items() if covers_feature(permissions, code)}
             )
         return found
 
     async def _answer_cap_call(self, connection: ServerConnection, call: CapCall) -> CapsResult:
-        grants, partition = (
-            self._grants(connection),
+        permissions, partition = (
+            self._permissions(connection),
             partition_of(check_account_id(call.account_id), self._partition_count),
         )
         check_cap_call(call)
-        if isinstance(call, CapSet) and grants.is_customer:
+        if isinstance(call, CapSet) and permissions.is_customer:
             call = msgspec.structs.replace(call, by_customer=True)
         found = await self._with_entry(
             connection,
             call,
             lambda entry: self._ask_leader(partition, StoreCaps(partition, call, entry), CapsResult),
         )
-        if Right.READ not in grants.rights:  # the answer has the account's usage
+        if Right.READ not in permissions.rights:  # the answer has the account's usage
             return CapsResult([], found.is_new)
-        return CapsResult([info for info in found.caps if covers_feature(grants, info.feature)], found.is_new)
+        return CapsResult(
+            [info for info in found.caps if covers_feature(permissions, info.feature)], found.is_new
+        )
 
     async def _answer_load_call(self, connection: ServerConnection, call: LoadCall) -> LoadsResult:
         if isinstance(call, LoadDiscard):
@@ -542,13 +544,13 @@ class GatewayCalls:
         return True
 
     def actor_of(self, connection: ServerConnection) -> Actor:
-        """Return whom a connection's calls are made for. Raises as `Access.grants`."""
+        """Return whom a connection's calls are made for. Raises as `Access.permissions`."""
         return actor_of(self._access, connection)
 
     async def _check_decimals(self, connection: ServerConnection, schema: MetricSchema) -> None:
         for record in await self._admin.list():
             if record.schema.code == schema.code and may_change_units(record.schema, schema):
-                with on_behalf_of(self.actor_of(connection).grants):
+                with on_behalf_of(self.actor_of(connection).permissions):
                     await check_decimals(await self.runner.connected(), schema)
 
     async def _erasure_operation(self, actor: Actor, account: int) -> list[Put]:
@@ -589,7 +591,7 @@ class GatewayCalls:
             self._partitioning,
             self._ask_leader,
             self._loads,
-            self._grants(connection).metrics,
+            self._permissions(connection).metrics,
             joins,
         )
         found = await self._with_entry(connection, call, lambda _: ask())
@@ -692,22 +694,22 @@ class GatewayCalls:
 
         return dict(enumerate(await asyncio.gather(*map(commit, range(self._partition_count)))))
 
-    def _grants(self, connection: ServerConnection) -> Grants:
-        return EVERYTHING if self._access is None else self._access.grants(connection.caller)
+    def _permissions(self, connection: ServerConnection) -> Permissions:
+        return EVERYTHING if self._access is None else self._access.permissions(connection.caller)
 
     def _shown(self, connection: ServerConnection, result: MetricsResult) -> MetricsResult:
         """Return of an answer the metrics that the caller's key covers."""
-        covered = self._grants(connection).metrics
+        covered = self._permissions(connection).metrics
         if covered is None:
             return result
         return MetricsResult([info for info in result.metrics if info.schema.code in covered])
 
     def _shown_features(self, connection: ServerConnection, result: FeaturesResult) -> FeaturesResult:
         """Return of an answer the features that the caller's key covers."""
-        grants = self._grants(connection)
+        permissions = self._permissions(connection)
         return FeaturesResult(
-            [feature for feature in result.features if covers_feature(grants, feature.code)],
-            {code: found for code, found in result.found.items() if covers_feature(grants, code)},
+            [feature for feature in result.features if covers_feature(permissions, feature.code)],
+            {code: found for code, found in result.found.items() if covers_feature(permissions, code)},
         )
 
     async def _ask_leader(self, partition: int, question: Call, kind: type[T]) -> T:

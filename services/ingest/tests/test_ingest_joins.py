@@ -17,7 +17,7 @@ from tallymark_protocol.messages import (
     JoinSettle,
     OpenSinceResult,
 )
-from tallymark_protocol.rules.access import Grants, Right
+from tallymark_protocol.rules.access import Permissions, Right
 from tallymark_runtime.catalogs.joins import JOINING
 from tallymark_runtime.cluster.records import Node, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
@@ -66,6 +66,8 @@ async def test_credits_that_are_on_their_way_are_not_forgotten():
     with pytest.raises(InvalidRequestError, match="have yet to move back"):
         await admin.answer(AccountJoin(1, 3, 2))
     await admin.answer(JoinSettle(1, 2, {"credits": 3}))
-    (shown,) = (await admin.answer(JoinList(), Grants(frozenset(Right), metrics=frozenset({"calls"})))).joins
+    (shown,) = (
+        await admin.answer(JoinList(), Permissions(frozenset(Right), metrics=frozenset({"calls"})))
+    ).joins
     assert (shown.credits, shown.moved) == ([], {})  # a key for other metrics
     assert (await admin.answer(AccountJoin(1, 3, 2))).joins[0].changes == 3

@@ -441,7 +441,7 @@ def access():
 def test_a_customer_does_not_learn_the_name_of_a_key(access):
     """Keys may be named after other customers."""
     with pytest.raises(NotAllowedError, match="expired") as caught:
-        access.grants(Caller(digest=b"old", claims=TokenClaims(7, 2**62, b"old")))
+        access.permissions(Caller(digest=b"old", claims=TokenClaims(7, 2**62, b"old")))
     assert "rival" not in caught.value.message
 
 

@@ -244,9 +244,9 @@ class QueryService(HandlerBase):
                 return StatementResult(await self._statement(call))
             case QueryBills() | BillsReview() | ClosingStep():
                 access, caller = self._access, connection.caller
-                grants = EVERYTHING if access is None else access.grants(caller)
+                permissions = EVERYTHING if access is None else access.permissions(caller)
                 return await self._bills.answer(
-                    call, grants, is_node=access is None or access.is_open_to(caller)
+                    call, permissions, is_node=access is None or access.is_open_to(caller)
                 )
             case QueryTop():
                 return await self._top(call)

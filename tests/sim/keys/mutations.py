@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 from tallymark_alerts.service import AlertsService
-from tallymark_protocol.rules.access import Grants
+from tallymark_protocol.rules.access import Permissions
 from tallymark_runtime.auth.access import Access, Caller, KeyCatalog
 
 from ..mutation import Mutation, Patch
@@ -17,17 +17,17 @@ def _trust_a_stale_watch() -> list[Patch]:
     return [(KeyCatalog, "catch_up", mock.AsyncMock())]
 
 
-def _keep_the_first_grants() -> list[Patch]:
+def _keep_the_first_permissions() -> list[Patch]:
     """Remember what a caller may do for as long as the connection lasts."""
-    known: dict[Caller | None, Grants] = {}
-    original = Access.grants
+    known: dict[Caller | None, Permissions] = {}
+    original = Access.permissions
 
-    def grants(self: Access, caller: Caller | None) -> Grants:
+    def permissions(self: Access, caller: Caller | None) -> Permissions:
         if caller not in known:
             known[caller] = original(self, caller)
         return known[caller]
 
-    return [(Access, "grants", grants)]
+    return [(Access, "permissions", permissions)]
 
 
 def _check_only_before_the_wait() -> list[Patch]:
@@ -48,7 +48,7 @@ ALL = [
     Mutation(patches.__name__.lstrip("_"), "KEY-1", BaseOptions(), patches)
     for patches in (
         _trust_a_stale_watch,
-        _keep_the_first_grants,
+        _keep_the_first_permissions,
         _check_only_before_the_wait,
         _keep_deleted_keys,
     )

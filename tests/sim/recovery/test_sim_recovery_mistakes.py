@@ -114,5 +114,5 @@ def test_a_role_that_reads_a_lost_etcd_again_still_requires_keys(
     case.lose(Image(revision, 1, old))
     case.do(catalog.renew())
     with pytest.raises(NotAllowedError, match="requires a key"):
-        Access(catalog, auditor._clock).grants(ANYBODY)
+        Access(catalog, auditor._clock).permissions(ANYBODY)
     case.do(catalog.close())

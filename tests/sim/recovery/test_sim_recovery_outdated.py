@@ -50,7 +50,7 @@ def test_outdated_records_admit_only_nodes_admin_keys_and_a_recovery(is_required
         with pytest.raises(UnavailableError, match="cluster recover") as caught:
             access.check(caller, ClusterStatus())
         assert caught.value.retriable
-    assert access.grants(admin) is access.grants(access.identify("secret")) is EVERYTHING
+    assert access.permissions(admin) is access.permissions(access.identify("secret")) is EVERYTHING
     access.check(fired if is_required else None, ClusterRecover())
     with pytest.raises(NotAllowedError):
         access.check(access.identify("tm_reader"), ClusterRecover())

@@ -1,7 +1,8 @@
 """Authorization rules: rights, the accounts and metrics that a key is bound to, and the check of each call.
 
-Pure. `Grants` describes what a caller may do. `check` rejects a call that the grants don't cover. A call type
-that isn't listed here is rejected for every caller with a key, so a new message is denied by default.
+Pure. `Permissions` describes what a caller may do. `check` rejects a call that the permissions don't cover. A
+call type that isn't listed here is rejected for every caller with a key, so a new message is denied by
+default.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ class Right(enum.Enum):
     __hash__ = object.__hash__  # `Enum` hashes in Python, and every request looks several rights up
 
 
-class Grants(NamedTuple):
+class Permissions(NamedTuple):
     """What a caller may do."""
 
     rights: frozenset[Right]
@@ -170,7 +171,7 @@ class Grants(NamedTuple):
     sets_caps: bool = False  # whether that token may also set the customer's own caps
 
 
-EVERYTHING: Final = Grants(frozenset(Right))
+EVERYTHING: Final = Permissions(frozenset(Right))
 
 _LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
 _OTHER_ACCOUNTS: Final = "the key is bound to other accounts"
@@ -380,13 +381,13 @@ _FOR_ALL_ACCOUNTS: Final = (
 )
 
 
-def check(grants: Grants, call: Call) -> None:
-    """Refuse a call that a caller's grants don't cover.
+def check(permissions: Permissions, call: Call) -> None:
+    """Refuse a call that a caller's permissions don't cover.
 
     Raises:
         NotAllowedError: the message says which right, account or metric is missing.
     """
-    if grants is EVERYTHING or isinstance(call, (GetTopology, ClockWatch)):
+    if permissions is EVERYTHING or isinstance(call, (GetTopology, ClockWatch)):
         return
     needed = _RIGHTS.get(type(call))
     if needed is None:
@@ -397,33 +398,33 @@ def check(grants: Grants, call: Call) -> None:
         needed |= {Right.MANAGE}  # an explanation has the refusals
     if isinstance(call, (QueryAccounts, QueryTotals, QuerySums)) and is_part(call.metric_code):
         needed |= {Right.MANAGE}  # whoever makes a load sees what it has
-    check_right(grants, *needed)
+    check_right(permissions, *needed)
     if isinstance(call, (AccountJoin, AccountSeparate, JoinSettle)):
         for right in (Right.READ, Right.CREDIT):  # the caller reads what is left of credits, and moves it
-            check_right(grants, right)
+            check_right(permissions, right)
     if isinstance(call, CapSet):
-        check_sets_caps(grants)
+        check_sets_caps(permissions)
     if isinstance(call, KeyToken) and call.sets_caps:
-        check_right(grants, Right.CREDIT)
+        check_right(permissions, Right.CREDIT)
     if isinstance(call, MigrationStep) and not call.is_preview:
-        check_right(grants, Right.CREDIT)
+        check_right(permissions, Right.CREDIT)
     if isinstance(call, LevelSet):
-        check_right(grants, Right.READ)  # the answer tells the amount that the account had
-        check_right(grants, _right_to_store(call.metric_code))
+        check_right(permissions, Right.READ)  # the answer tells the amount that the account had
+        check_right(permissions, _right_to_store(call.metric_code))
     if isinstance(call, QueryStatement):
-        check(grants, QueryTotals(call.account_id, call.metric_code, call.period, by_part=True))
+        check(permissions, QueryTotals(call.account_id, call.metric_code, call.period, by_part=True))
     if isinstance(call, OperationSubmit):
-        _check_request(grants, call.request)
+        _check_request(permissions, call.request)
     if isinstance(call, (EventFind, EventVoid)):
-        check_subject(grants, call.event.metric_code, call.event.account_id)
+        check_subject(permissions, call.event.metric_code, call.event.account_id)
     check_unnamed(call)
     if isinstance(call, AccountNumbers) and call.registers:
-        check_right(grants, Right.INGEST, Right.MANAGE, Right.CREDIT)
-    if grants.is_customer and not isinstance(call, _OF_CUSTOMERS):
+        check_right(permissions, Right.INGEST, Right.MANAGE, Right.CREDIT)
+    if permissions.is_customer and not isinstance(call, _OF_CUSTOMERS):
         raise NotAllowedError("a customer token reads its account's totals, and nothing else")
     if isinstance(call, CorrectionCall):
-        check_subject(grants, *subject_of(call))
-    if grants.accounts is not None:
+        check_subject(permissions, *subject_of(call))
+    if permissions.accounts is not None:
         if isinstance(call, EventFind | EventVoid):
             check_shown(call.event.metric_code)
         if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts | QueryLatest | LevelSet):
@@ -436,61 +437,61 @@ def check(grants: Grants, call: Call) -> None:
             )  # whoever applies or reverts the correction switches the load
         if isinstance(call, _FOR_ALL_ACCOUNTS):
             raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
-        _check_accounts(grants, call)
-    if grants.metrics is not None:
+        _check_accounts(permissions, call)
+    if permissions.metrics is not None:
         if isinstance(call, (*_FOR_ALL, *_OF_PLANS, BillingSet, ClosingStep)):
             raise NotAllowedError("the key is bound to metrics, and this call concerns others as well")
-        _check_metrics(grants, call)
+        _check_metrics(permissions, call)
 
 
-def _check_request(grants: Grants, request: OperationRequest) -> None:
-    """Refuse an operation whose main steps the grants don't cover.
+def _check_request(permissions: Permissions, request: OperationRequest) -> None:
+    """Refuse an operation whose main steps the permissions don't cover.
 
     Each step is checked again when it is made.
     """
     match request:
         case CorrectRequest():
-            check(grants, CorrectionApply(0, request.terms, 0))
+            check(permissions, CorrectionApply(0, request.terms, 0))
         case RevertRequest():
-            check_subject(grants, request.metric_code, request.account_id)
+            check_subject(permissions, request.metric_code, request.account_id)
         case VoidRequest():
-            check(grants, request.call)
+            check(permissions, request.call)
         case JoinRequest() | SeparateRequest():
-            check(grants, AccountSeparate(request.account_id))
+            check(permissions, AccountSeparate(request.account_id))
         case BackfillRequest():
-            check(grants, MetricBegins(request.metric_code))
-            check_right(grants, Right.READ)
+            check(permissions, MetricBegins(request.metric_code))
+            check_right(permissions, Right.READ)
         case LoadsRequest():
             for code in request.versions:
-                check(grants, LoadApply(code, request.name))
+                check(permissions, LoadApply(code, request.name))
         case SettleRequest():
             for code in request.ids:
-                check_subject(grants, code, request.account_id)
+                check_subject(permissions, code, request.account_id)
         case CloseRequest():
-            check(grants, ClosingStep("begin", request.month, 0, request.account_id))
+            check(permissions, ClosingStep("begin", request.month, 0, request.account_id))
         case MigrateRequest():
-            check(grants, MigrationStep(0, request.plan, request.version))
+            check(permissions, MigrationStep(0, request.plan, request.version))
         case EraseRequest():
-            check(grants, AccountErase(str(request.account_id)))
+            check(permissions, AccountErase(str(request.account_id)))
 
 
-def check_sets_caps(grants: Grants) -> None:
+def check_sets_caps(permissions: Permissions) -> None:
     """Refuse a caller that may not set the caps of accounts. Raises NotAllowedError."""
-    if not grants.is_customer:
-        check_right(grants, Right.CREDIT)
-    elif not grants.sets_caps:
+    if not permissions.is_customer:
+        check_right(permissions, Right.CREDIT)
+    elif not permissions.sets_caps:
         raise NotAllowedError("the customer token doesn't allow setting caps")
 
 
-def check_subject(grants: Grants, code: str, account: int | None) -> None:
+def check_subject(permissions: Permissions, code: str, account: int | None) -> None:
     """Refuse a caller the corrections of a metric for an account, or for all accounts (None).
 
     Raises NotAllowedError.
     """
-    if account is None and grants.accounts is not None:
+    if account is None and permissions.accounts is not None:
         raise NotAllowedError("the key is bound to accounts: name one of them")
-    check_accounts(grants, [] if account is None else [account])
-    check_metrics(grants, [code])
+    check_accounts(permissions, [] if account is None else [account])
+    check_metrics(permissions, [code])
 
 
 def check_shown(code: str) -> None:
@@ -502,9 +503,9 @@ def check_shown(code: str) -> None:
         raise NotAllowedError(_LOAD_OF_OTHERS)
 
 
-def check_right(grants: Grants, *needed: Right) -> None:
+def check_right(permissions: Permissions, *needed: Right) -> None:
     """Refuse a caller that has none of the rights. Raises NotAllowedError."""
-    if grants.rights.isdisjoint(needed):
+    if permissions.rights.isdisjoint(needed):
         names = " or ".join(f"`{right.value}`" for right in Right if right in needed)
         raise NotAllowedError(f"the key lacks the right {names}")
 
@@ -522,29 +523,29 @@ def _right_to_store(code: str) -> Right:
     return Right.CREDIT if kind_of(code) is MetricKind.GRANTS else Right.INGEST
 
 
-def check_accounts(grants: Grants, accounts: Iterable[int]) -> None:
-    """Refuse accounts that a caller's grants don't cover. Raises NotAllowedError."""
-    if grants.accounts is not None and not all(account in grants.accounts for account in accounts):
+def check_accounts(permissions: Permissions, accounts: Iterable[int]) -> None:
+    """Refuse accounts that a caller's permissions don't cover. Raises NotAllowedError."""
+    if permissions.accounts is not None and not all(account in permissions.accounts for account in accounts):
         raise NotAllowedError(_OTHER_ACCOUNTS)
 
 
-def account_names(grants: Grants) -> set[str]:
+def account_names(permissions: Permissions) -> set[str]:
     """Return the names of the accounts that a key is bound to, and their numbers as text."""
-    accounts = grants.accounts or {}
+    accounts = permissions.accounts or {}
     return {*accounts.values(), *map(str, accounts)}
 
 
-def ingest_refusals(grants: Grants, subjects: Iterable[tuple[int | str, str]]) -> list[str]:
+def ingest_refusals(permissions: Permissions, subjects: Iterable[tuple[int | str, str]]) -> list[str]:
     """Return for each account and metric why a caller may not store their events; "" where the caller may."""
-    names, refusals = account_names(grants), []
+    names, refusals = account_names(permissions), []
     for account, code in subjects:
         try:
-            check_right(grants, _right_to_store(code))
-            check_metrics(grants, [code])
+            check_right(permissions, _right_to_store(code))
+            check_metrics(permissions, [code])
         except NotAllowedError as error:
             refusals.append(error.message)
         else:
-            refusals.append("" if grants.accounts is None or str(account) in names else _OTHER_ACCOUNTS)
+            refusals.append("" if permissions.accounts is None or str(account) in names else _OTHER_ACCOUNTS)
     return refusals
 
 
@@ -598,19 +599,19 @@ def feature_metrics(feature: Feature) -> list[str]:
     return [grants_metric(feature.code), *(draw.metric for draw in feature.draws)]
 
 
-def covers_feature(grants: Grants, code: str) -> bool:
+def covers_feature(permissions: Permissions, code: str) -> bool:
     """Return whether a caller may know of a feature."""
-    return grants.metrics is None or grants_metric(code) in grants.metrics
+    return permissions.metrics is None or grants_metric(code) in permissions.metrics
 
 
-def check_metrics(grants: Grants, codes: Iterable[str]) -> None:
-    """Refuse metrics that a caller's grants don't cover. Raises NotAllowedError."""
-    if grants.metrics is not None:
+def check_metrics(permissions: Permissions, codes: Iterable[str]) -> None:
+    """Refuse metrics that a caller's permissions don't cover. Raises NotAllowedError."""
+    if permissions.metrics is not None:
         for code in codes:
             if is_part(code):
-                if not any(code.startswith(part_prefix(metric)) for metric in grants.metrics):
+                if not any(code.startswith(part_prefix(metric)) for metric in permissions.metrics):
                     raise NotAllowedError("the key is bound to other metrics than that of the load")
-            elif code not in grants.metrics:
+            elif code not in permissions.metrics:
                 raise NotAllowedError(
                     f"the key is bound to other metrics than {code!r:.80}", details={"metrics": [code]}
                 )
@@ -646,24 +647,24 @@ def hide_others(error: TallymarkError, covered: frozenset[str] | None, said: byt
             error.message = error.message.replace(f"the feature {code!r}", "another feature")
 
 
-def _check_accounts(grants: Grants, call: Call) -> None:
+def _check_accounts(permissions: Permissions, call: Call) -> None:
     match call:
         case AccountNumbers():
-            if not set(call.names) <= account_names(grants):
+            if not set(call.names) <= account_names(permissions):
                 raise NotAllowedError(_OTHER_ACCOUNTS)
         case KeyToken():
-            check_accounts(grants, [call.account_id])
-            assert grants.accounts is not None, "`check` has looked"
-            if call.account not in {"", str(call.account_id), grants.accounts[call.account_id]}:
+            check_accounts(permissions, [call.account_id])
+            assert permissions.accounts is not None, "`check` has looked"
+            if call.account not in {"", str(call.account_id), permissions.accounts[call.account_id]}:
                 raise NotAllowedError(_OTHER_ACCOUNTS)
         case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement() | CapList() | CapSet():
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet() | ShareGet():
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case TakeRefund():
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case SharesCheck():
-            check_accounts(grants, [one.account_id for one in call.shares])
+            check_accounts(permissions, [one.account_id for one in call.shares])
         case (
             Subscribe()
             | SubscriptionUpdate()
@@ -674,57 +675,57 @@ def _check_accounts(grants: Grants, call: Call) -> None:
             | SubscriptionList()
             | EntitlementList()
         ):
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case OperationsCheck() | QueryBills() | BillsReview() | ClosingStep():
             if call.account_id is None:
                 raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case AuditList() if call.account_id is not None:
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case QueryAlerts() | QueryLatest():
             if call.account_id is None:
                 asked = "alerts" if isinstance(call, QueryAlerts) else "events"
                 raise NotAllowedError(f"the key is bound to accounts: ask for the {asked} of one of them")
-            check_accounts(grants, [call.account_id])
+            check_accounts(permissions, [call.account_id])
         case AlertsFetch():
             if not call.account_ids:
                 raise NotAllowedError("the key is bound to accounts: ask for their alerts")
-            check_accounts(grants, call.account_ids)
+            check_accounts(permissions, call.account_ids)
 
 
-def _check_metrics(grants: Grants, call: Call) -> None:
+def _check_metrics(permissions: Permissions, call: Call) -> None:
     match call:
         case MetricCreate() | MetricUpdate():
-            check_metrics(grants, metrics_read_by(call.schema))
+            check_metrics(permissions, metrics_read_by(call.schema))
         case MetricDelete() | MetricBegins():
-            check_metrics(grants, [call.code])
+            check_metrics(permissions, [call.code])
         case LoadCreate() | LoadApply() | LoadRevert() | LoadDiscard() | LoadList() | VoidsOpen():
-            check_metrics(grants, [call.metric_code])
+            check_metrics(permissions, [call.metric_code])
         case FeatureCreate() | FeatureUpdate():
-            check_metrics(grants, feature_metrics(call.feature))
+            check_metrics(permissions, feature_metrics(call.feature))
         case FeatureDelete():
-            check_metrics(grants, [grants_metric(call.code)])
+            check_metrics(permissions, [grants_metric(call.code)])
         case Entitlement() | FeatureMonths() | FeatureMonthsList() | CustomerList() | ModelQuoteGet():
-            check_metrics(grants, [grants_metric(call.feature)])
+            check_metrics(permissions, [grants_metric(call.feature)])
         case CapList() | CapSet() if call.feature or isinstance(call, CapSet):
-            check_metrics(grants, [grants_metric(call.feature)])
+            check_metrics(permissions, [grants_metric(call.feature)])
         case RefusalList():
-            check_metrics(grants, [call.metric_code or grants_metric(call.feature)])
+            check_metrics(permissions, [call.metric_code or grants_metric(call.feature)])
         case QueryTotals() | QueryRealtime() | QueryTop() | QuerySums() | QueryAccounts() | BillingMonths():
-            check_metrics(grants, [call.metric_code])
+            check_metrics(permissions, [call.metric_code])
         case QueryEvents() | QueryAlerts() | QueryLatest():
             if call.metric_code is None:
                 raise NotAllowedError("the key is bound to metrics: name one of them")
-            check_metrics(grants, [call.metric_code])
+            check_metrics(permissions, [call.metric_code])
         case LevelSet() | ShareGet() | TakeRefund():
-            check_metrics(grants, [call.metric_code])
+            check_metrics(permissions, [call.metric_code])
         case SharesCheck():
-            check_metrics(grants, [one.metric_code for one in call.shares])
+            check_metrics(permissions, [one.metric_code for one in call.shares])
         case QueryBills():
-            check_metrics(grants, [*(call.metrics or ()), *map(grants_metric, call.features or ())])
+            check_metrics(permissions, [*(call.metrics or ()), *map(grants_metric, call.features or ())])
         case OperationsCheck():
-            check_metrics(grants, call.metric_codes)
+            check_metrics(permissions, call.metric_codes)
         case AlertsFetch():
             if not call.metric_codes:
                 raise NotAllowedError("the key is bound to metrics: name them")
-            check_metrics(grants, call.metric_codes)
+            check_metrics(permissions, call.metric_codes)

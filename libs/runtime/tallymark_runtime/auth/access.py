@@ -59,7 +59,7 @@ from tallymark_protocol.messages import Call, ClusterRecover, FrameType, TakeWit
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.rules.access import (
     EVERYTHING,
-    Grants,
+    Permissions,
     Right,
     check,
     check_accounts,
@@ -173,7 +173,7 @@ class KeyCatalog(Catalog):
         self.is_outdated = False
         self.secrets: list[bytes] = []
         self.by_digest: dict[bytes, KeyRecord] = {}
-        self.granted: dict[bytes, Grants] = {}
+        self.granted: dict[bytes, Permissions] = {}
         self.heard_ns = 0
         self._clock = clock
         self._prober: asyncio.Task[None] | None = None
@@ -224,7 +224,7 @@ class KeyCatalog(Catalog):
     def take(self, record: KeyRecord) -> None:
         """Know a key from now on."""
         self.by_digest[record.digest] = record
-        self.granted[record.digest] = grants_of(record)
+        self.granted[record.digest] = permissions_of(record)
 
     def on_delete(self, item: KeyValue) -> None:
         """Forget a record. The switch stays: only a loss or a recovery removes its record."""
@@ -331,7 +331,7 @@ class Access:
         """Return whether a caller may send what stores send each other."""
         return self.is_open_to(None) or (caller is not None and caller.is_node)
 
-    def grants(self, caller: Caller | None) -> Grants:
+    def permissions(self, caller: Caller | None) -> Permissions:
         """Return what a caller may do now.
 
         Raises:
@@ -346,9 +346,9 @@ class Access:
                 "access can't be verified because etcd has gone back to an earlier state: run "
                 "`tallymark cluster recover --coordinator etcd://…`"
             )
-        return self._recorded_grants(caller)
+        return self._recorded_permissions(caller)
 
-    def _recorded_grants(self, caller: Caller) -> Grants:
+    def _recorded_permissions(self, caller: Caller) -> Permissions:
         """Return what the records allow a caller, even if they are outdated."""
         if caller.is_node:
             return EVERYTHING
@@ -381,74 +381,79 @@ class Access:
             raise NotAllowedError(f"the {name} has expired")
         return self._narrowed(self.catalog.granted[caller.digest], caller)
 
-    def _narrowed(self, grants: Grants, caller: Caller) -> Grants:
-        """Return what a customer token leaves of its issuer's grants."""
+    def _narrowed(self, permissions: Permissions, caller: Caller) -> Permissions:
+        """Return what a customer token leaves of its issuer's permissions."""
         claims = caller.claims
         if claims is None:
-            return grants
+            return permissions
         if self._clock.now_ns() >= claims.expires_ns:
             raise NotAllowedError("the customer token has expired")
-        if Right.READ not in grants.rights:
+        if Right.READ not in permissions.rights:
             raise NotAllowedError("the key that issued the customer token may not read any more")
-        if grants.accounts is not None and claims.account_id not in grants.accounts:
+        if permissions.accounts is not None and claims.account_id not in permissions.accounts:
             raise NotAllowedError("the key that issued the customer token is bound to other accounts now")
-        return Grants(
+        return Permissions(
             frozenset({Right.READ}),
             {claims.account_id: claims.account},
-            grants.metrics,
+            permissions.metrics,
             is_customer=True,
-            sets_caps=claims.sets_caps and Right.CREDIT in grants.rights,
+            sets_caps=claims.sets_caps and Right.CREDIT in permissions.rights,
         )
 
     def check(self, caller: Caller | None, call: Call) -> None:
-        """Refuse a call that its caller may not make. Raises as `grants` does."""
+        """Refuse a call that its caller may not make. Raises as `permissions` does."""
         if caller is _NODE or self.is_open_to(caller):  # most calls are those of nodes
             return
         is_remedy = isinstance(call, ClusterRecover)
-        check_call(self._recorded_grants(caller or ANYBODY) if is_remedy else self.grants(caller), call)
+        check_call(
+            self._recorded_permissions(caller or ANYBODY) if is_remedy else self.permissions(caller), call
+        )
 
     def check_frame_type(self, caller: Caller | None, kind: int) -> None:
-        """Refuse a request that its caller may not make, whatever its body says. Raises as `grants` does."""
-        grants = self.grants(caller)
-        if kind != FrameType.CALL and grants.is_customer:
+        """Refuse a request that its caller may not make, whatever its body says.
+
+        Raises as `permissions` does.
+        """
+        permissions = self.permissions(caller)
+        if kind != FrameType.CALL and permissions.is_customer:
             raise NotAllowedError("a customer token reads its account's totals, and nothing else")
         if kind in {FrameType.INGEST, FrameType.TAKE}:
-            check_right(grants, Right.INGEST, Right.CREDIT, Right.MANAGE)
+            check_right(permissions, Right.INGEST, Right.CREDIT, Right.MANAGE)
 
     def check_frame(self, caller: Caller | None, frame: Frame) -> None:
-        """Refuse events that their sender may not store. Raises as `grants` does."""
-        check_events(self.grants(caller), frame.type, frame.body)
+        """Refuse events that their sender may not store. Raises as `permissions` does."""
+        check_events(self.permissions(caller), frame.type, frame.body)
 
 
-def check_call(grants: Grants, call: Call) -> None:
-    """Refuse a call that the grants don't cover. Raises NotAllowedError."""
-    check(grants, call)
-    if isinstance(call, TakeWithdraw) and grants is not EVERYTHING:
-        _check_chunk(grants, call.chunk)
+def check_call(permissions: Permissions, call: Call) -> None:
+    """Refuse a call that the permissions don't cover. Raises NotAllowedError."""
+    check(permissions, call)
+    if isinstance(call, TakeWithdraw) and permissions is not EVERYTHING:
+        _check_chunk(permissions, call.chunk)
 
 
-def check_events(grants: Grants, kind: int, body: bytes) -> None:
-    """Refuse the body of a frame with events that the grants don't cover. Raises NotAllowedError."""
-    if grants is EVERYTHING:
+def check_events(permissions: Permissions, kind: int, body: bytes) -> None:
+    """Refuse the body of a frame with events that the permissions don't cover. Raises NotAllowedError."""
+    if permissions is EVERYTHING:
         return
     if kind not in {FrameType.INGEST, FrameType.TAKE, FrameType.LOOK_UP}:
         raise NotAllowedError("only nodes of the cluster may send this")
     if kind == FrameType.LOOK_UP:
-        _check_look_up(grants, body)
+        _check_look_up(permissions, body)
         return
-    if not allows_without_parsing(grants, body):
+    if not allows_without_parsing(permissions, body):
         if not any(map(body.__contains__, _PREFIXES)):
-            check_right(grants, Right.INGEST)
-        _check_chunk(grants, body)
+            check_right(permissions, Right.INGEST)
+        _check_chunk(permissions, body)
 
 
-def allows_without_parsing(grants: Grants, chunk: bytes) -> bool:
-    """Return whether the grants allow a chunk whose events needn't be parsed for that.
+def allows_without_parsing(permissions: Permissions, chunk: bytes) -> bool:
+    """Return whether the permissions allow a chunk whose events needn't be parsed for that.
 
     The chunk may lack its header.
     """
-    is_unbound = grants.accounts is None and grants.metrics is None
-    return is_unbound and Right.INGEST in grants.rights and not any(map(chunk.__contains__, _PREFIXES))
+    is_unbound = permissions.accounts is None and permissions.metrics is None
+    return is_unbound and Right.INGEST in permissions.rights and not any(map(chunk.__contains__, _PREFIXES))
 
 
 def _is_among(given: bytes, known: Iterable[bytes]) -> bool:
@@ -474,17 +479,17 @@ class Guard(NamedTuple):
 OPEN: Final = Guard()
 
 
-def _check_look_up(grants: Grants, body: bytes) -> None:
+def _check_look_up(permissions: Permissions, body: bytes) -> None:
     """Refuse a question for ids whose events the caller may neither read nor store nor correct."""
-    if grants.is_customer:
+    if permissions.is_customer:
         raise NotAllowedError("a customer token reads its account's totals, and nothing else")
-    check_right(grants, Right.INGEST, Right.READ, Right.MANAGE)
+    check_right(permissions, Right.INGEST, Right.READ, Right.MANAGE)
     data, columns = _placed(body)
     codes = metric_codes(data, columns)
-    if grants.accounts is not None:
+    if permissions.accounts is not None:
         for code in codes:
             check_shown(code)
-    _check_covered(grants, data, columns, codes)
+    _check_covered(permissions, data, columns, codes)
 
 
 def _placed(body: bytes) -> tuple[Bytes, Columns]:
@@ -497,25 +502,25 @@ def _placed(body: bytes) -> tuple[Bytes, Columns]:
     return data, columns
 
 
-def _check_chunk(grants: Grants, body: bytes) -> None:
-    """Refuse a chunk with an event of an account or a metric that the grants don't cover."""
+def _check_chunk(permissions: Permissions, body: bytes) -> None:
+    """Refuse a chunk with an event of an account or a metric that the permissions don't cover."""
     data, columns = _placed(body)
     codes = metric_codes(data, columns)
     rights = {Right.INGEST} if _only_reserves(data, columns, codes) else rights_to_store(codes)
     if rights == {Right.INGEST, Right.MANAGE} and _only_amends(data, columns, codes):
         rights = {Right.MANAGE}
     for right in rights:
-        check_right(grants, right)
-    _check_covered(grants, data, columns, codes)
+        check_right(permissions, right)
+    _check_covered(permissions, data, columns, codes)
 
 
-def _check_covered(grants: Grants, data: Bytes, columns: Columns, codes: list[str]) -> None:
-    check_metrics(grants, codes)
-    if grants.accounts is not None:
+def _check_covered(permissions: Permissions, data: Bytes, columns: Columns, codes: list[str]) -> None:
+    check_metrics(permissions, codes)
+    if permissions.accounts is not None:
         count = 1 if columns[C_ACCOUNT_ENCODING] == CONSTANT else int(columns[C_EVENTS])
         start = int(columns[C_ACCOUNT])
         accounts = data[start : start + 8 * count].view("<u8")
-        check_accounts(grants, np.unique(accounts).tolist())
+        check_accounts(permissions, np.unique(accounts).tolist())
 
 
 def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
@@ -550,9 +555,9 @@ def _only_amends(data: Bytes, columns: Columns, codes: list[str]) -> bool:
     return events <= {AMENDS + copy for copy in copies}
 
 
-def grants_of(record: KeyRecord) -> Grants:
+def permissions_of(record: KeyRecord) -> Permissions:
     """Return what a key allows."""
-    return Grants(
+    return Permissions(
         frozenset(right for right in Right if right.value in record.rights),
         record.accounts or None,
         frozenset(record.metrics) or None,

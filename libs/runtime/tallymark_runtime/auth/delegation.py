@@ -15,10 +15,10 @@ from typing import Final
 from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills
-from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
+from tallymark_protocol.rules.access import EVERYTHING, Permissions, Right
 from tallymark_runtime.auth.access import allows_without_parsing, check_call, check_events
 
-_grants: Final = ContextVar("grants", default=EVERYTHING)
+_permissions: Final = ContextVar("permissions", default=EVERYTHING)
 
 
 class _OnBehalfOf:
@@ -27,26 +27,26 @@ class _OnBehalfOf:
     Every HTTP request enters one, and a generator would cost three times as much.
     """
 
-    __slots__ = ("_grants", "_token")
+    __slots__ = ("_permissions", "_token")
 
-    def __init__(self, grants: Grants) -> None:
-        self._grants = grants
+    def __init__(self, permissions: Permissions) -> None:
+        self._permissions = permissions
 
     def __enter__(self) -> None:
-        self._token = _grants.set(self._grants)
+        self._token = _permissions.set(self._permissions)
 
     def __exit__(self, *_: object) -> None:
-        _grants.reset(self._token)
+        _permissions.reset(self._token)
 
 
-def on_behalf_of(grants: Grants) -> contextlib.AbstractContextManager[None]:
-    """Hold the calls of this task, and of the tasks that it starts, to a caller's grants."""
-    return _OnBehalfOf(grants)
+def on_behalf_of(permissions: Permissions) -> contextlib.AbstractContextManager[None]:
+    """Hold the calls of this task, and of the tasks that it starts, to a caller's permissions."""
+    return _OnBehalfOf(permissions)
 
 
-def current_grants() -> Grants:
-    """Return the grants that this task's calls are held to."""
-    return _grants.get()
+def current_permissions() -> Permissions:
+    """Return the permissions that this task's calls are held to."""
+    return _permissions.get()
 
 
 def with_right_to_read() -> contextlib.AbstractContextManager[None]:
@@ -54,17 +54,21 @@ def with_right_to_read() -> contextlib.AbstractContextManager[None]:
 
     The key's accounts and metrics still bound it.
     """
-    grants = _grants.get()
+    permissions = _permissions.get()
     return on_behalf_of(
-        grants if Right.READ in grants.rights else grants._replace(rights=grants.rights | {Right.READ})
+        permissions
+        if Right.READ in permissions.rights
+        else permissions._replace(rights=permissions.rights | {Right.READ})
     )
 
 
 def with_metrics(codes: Iterable[str]) -> contextlib.AbstractContextManager[None]:
     """Add metrics that count copies of the caller's events, so that a correction reaches the copies as the events did."""
-    grants = _grants.get()
+    permissions = _permissions.get()
     return on_behalf_of(
-        grants if grants.metrics is None else grants._replace(metrics=grants.metrics | set(codes))
+        permissions
+        if permissions.metrics is None
+        else permissions._replace(metrics=permissions.metrics | set(codes))
     )
 
 
@@ -74,7 +78,7 @@ class CallersRights:
     def check_call(self, message: Message) -> None:
         """Refuse a call that the current caller may not make."""
         assert isinstance(message, Call), "clients send calls"
-        covered = _grants.get().metrics
+        covered = _permissions.get().metrics
         # A query node would show a node everything.
         if isinstance(message, QueryBills) and covered is not None:
             named = message.metrics is not None and message.features is not None
@@ -83,9 +87,11 @@ class CallersRights:
         # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key
         # doesn't cover.
         if not isinstance(message, MetricList):
-            check_call(_grants.get(), message)
+            check_call(_permissions.get(), message)
 
     def check_chunk(self, kind: FrameType, body: Body) -> None:
         """Refuse events that the current caller may not send."""
-        if (grants := _grants.get()) is not EVERYTHING and not allows_without_parsing(grants, body.content):
-            check_events(grants, kind, seal(body, producer_id=1, sequence=1, first_sent_ns=0))
+        if (permissions := _permissions.get()) is not EVERYTHING and not allows_without_parsing(
+            permissions, body.content
+        ):
+            check_events(permissions, kind, seal(body, producer_id=1, sequence=1, first_sent_ns=0))

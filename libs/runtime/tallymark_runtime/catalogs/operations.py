@@ -18,7 +18,7 @@ import msgspec
 from tallymark_protocol.messages import AuditEntry, OperationRequest
 from tallymark_protocol.metric_kinds import MetricKind
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
+from tallymark_protocol.rules.access import EVERYTHING, Permissions, Right
 from tallymark_runtime.cluster.catalog import Catalog, readable
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put
 
@@ -48,22 +48,22 @@ class Rights(msgspec.Struct, frozen=True):
     metrics: list[str] | None = None
 
 
-def rights_of(grants: Grants) -> Rights | None:
-    """Return grants as an operation stores them; None for all rights."""
-    if grants is EVERYTHING:
+def rights_of(permissions: Permissions) -> Rights | None:
+    """Return permissions as an operation stores them; None for all rights."""
+    if permissions is EVERYTHING:
         return None
     return Rights(
-        sorted(right.value for right in grants.rights),
-        None if grants.accounts is None else sorted(grants.accounts),
-        None if grants.metrics is None else sorted(grants.metrics),
+        sorted(right.value for right in permissions.rights),
+        None if permissions.accounts is None else sorted(permissions.accounts),
+        None if permissions.metrics is None else sorted(permissions.metrics),
     )
 
 
-def grants_in(rights: Rights | None) -> Grants:
+def permissions_in(rights: Rights | None) -> Permissions:
     """Return what an operation may do."""
     if rights is None:
         return EVERYTHING
-    return Grants(
+    return Permissions(
         frozenset(right for right in Right if right.value in rights.rights),
         None if rights.accounts is None else dict.fromkeys(rights.accounts, ""),
         None if rights.metrics is None else frozenset(rights.metrics),

@@ -19,7 +19,7 @@ from tallymark_protocol import messages
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import AuditEntry, Call
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.access import EVERYTHING, Grants
+from tallymark_protocol.rules.access import EVERYTHING, Permissions
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.auth.access import ACCESS, KEYS, Access, Caller, KeyRecord
 from tallymark_runtime.catalogs.joins import JOINS_VERSION
@@ -37,7 +37,7 @@ class Actor(NamedTuple):
     """Whom a call is made for."""
 
     key: str  # the name of the key; "": none
-    grants: Grants
+    permissions: Permissions
     is_operation: bool = False  # whether the call is a step of an operation, which has its own entry
 
     def entry(
@@ -52,14 +52,14 @@ class Actor(NamedTuple):
         reason: str = "",
     ) -> AuditEntry:
         """Return the entry for a change that this actor asks for now."""
-        is_bound = self.grants.accounts is not None
+        is_bound = self.permissions.accounts is not None
         return AuditEntry(name, kind, now_ns, 0, self.key, is_bound, [*accounts], [*metrics], subject, reason)
 
 
 def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
     """Return whom a connection's calls are made for: its own key, or the key that a node names.
 
-    Raises as `Access.grants`.
+    Raises as `Access.permissions`.
     """
     hello, caller = connection.connection.hello, connection.caller
     if hello is not None and hello.acts_for and (access is None or access.is_open_to(caller)):
@@ -68,7 +68,7 @@ def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
         caller = Caller(digest=hello.acts_for)
     if access is None:
         return Actor("", EVERYTHING)
-    return Actor("" if caller is None else access.key_name(caller.digest), access.grants(caller))
+    return Actor("" if caller is None else access.key_name(caller.digest), access.permissions(caller))
 
 
 def new_name(kind: str, rng: random.Random) -> str:

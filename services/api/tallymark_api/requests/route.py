@@ -19,7 +19,7 @@ from tallymark_api.otlp.duplicates import Connection
 from tallymark_api.otlp.state import OtlpMemory
 from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_documents.json_size import json_values
-from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
+from tallymark_protocol.rules.access import EVERYTHING, Permissions, Right
 from tallymark_runtime.admission.callers import OPEN_CALLERS, CallerId
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class Call(msgspec.Struct, frozen=True):
     body: bytes
     document: Any  # the body as the route's type, or what `reads` has made of it
     headers: Mapping[str, str]
-    grants: Grants = EVERYTHING  # what the caller may do
+    permissions: Permissions = EVERYTHING  # what the caller may do
     key_digest: bytes = b""  # of the caller's key
     # What ends with the request: empty until `hold` is called, because most requests hold nothing.
     ends: list[AsyncExitStack] | None = None
@@ -127,7 +127,7 @@ def nothing(_: Call) -> tuple[()]:
 
 def covered_metrics(call: Call) -> frozenset[str] | None:
     """Return the metrics that the caller's key covers: the answer names no others."""
-    return call.grants.metrics
+    return call.permissions.metrics
 
 
 def metric_in_path(call: Call) -> list[str]:
@@ -154,7 +154,7 @@ class Permit(NamedTuple):
     metrics: Metrics = everything
     for_customers: bool = False
     reads: Callable[[ApiContext, Call], Awaitable[Reading]] | None = None
-    also: Callable[[Grants], None] | None = None
+    also: Callable[[Permissions], None] | None = None
 
 
 MANAGING: Final = Permit((Right.MANAGE,))  # what concerns all accounts and metrics
@@ -214,7 +214,7 @@ class Route(NamedTuple):
 
     def is_audited(self, call: Call) -> bool:
         """Return whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
-        may_change = call.grants.sets_caps or not call.grants.rights <= {Right.READ, Right.INGEST}
+        may_change = call.permissions.sets_caps or not call.permissions.rights <= {Right.READ, Right.INGEST}
         return (
             bool(call.key_digest)
             and may_change

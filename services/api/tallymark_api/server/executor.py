@@ -26,7 +26,7 @@ from tallymark_api.server.request import BodyError, Request
 from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
-from tallymark_protocol.rules.access import EVERYTHING, Grants
+from tallymark_protocol.rules.access import EVERYTHING, Permissions
 from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
@@ -106,8 +106,8 @@ class Executor:
         if route.permit is SIGNED:
             return await self._answer_signed(connection, request, checked, path), None
         request.finishes = route.finishes
-        grants, digest = self.permissions_of(request)
-        check_rights(grants, route.permit)
+        permissions, digest = self.permissions_of(request)
+        check_rights(permissions, route.permit)
         params, filters = checked.params(request.query())
         context = await self._connected()
         if cluster := headers.get("Tallymark-Cluster"):
@@ -128,7 +128,7 @@ class Executor:
             else:
                 body = await self._body(connection, request, route.bytes_max)
                 self.identify(request)  # the key may have been revoked meanwhile
-                grants, digest = self.permissions_of(request)
+                permissions, digest = self.permissions_of(request)
             caller = request.caller_id  # a revocation changes the request's, but not whose quota is taken
             self.requests.take(caller, taken := request.held_bytes + len(body))
             size = taken
@@ -137,7 +137,7 @@ class Executor:
                     await self._wait_for_slot(caller)
                     has_slot = True
                     self.identify(request)  # the key may have been revoked during this wait, too
-                    grants, digest = self.permissions_of(request)
+                    permissions, digest = self.permissions_of(request)
                 document = checked.document(body, headers)
             call = Call(
                 path,
@@ -146,7 +146,7 @@ class Executor:
                 body,
                 document,
                 headers,
-                grants,
+                permissions,
                 digest,
                 [],
                 key,
@@ -227,12 +227,12 @@ class Executor:
                 await call.hold(self._long_answers.turn(call.caller))
             if context.key_clients is not None and route.is_audited(call):
                 context = context._replace(client=await call.hold(context.key_clients.of(call.key_digest)))
-            with on_behalf_of(call.grants):
+            with on_behalf_of(call.permissions):
                 answer = _encoded(await route.handler(context, call))
             if isinstance(answer.document, Pieces) and not is_long and route.method == "GET":
                 self._long_answers.check_room(call.caller, answer.document)
         except (TallymarkError, ProblemError) as error:
-            covered = call.grants.metrics
+            covered = call.permissions.metrics
             if covered is None:
                 raise
             said = unquote(request.target).encode("utf-8", "surrogateescape") + call.body
@@ -255,7 +255,7 @@ class Executor:
         except BodyError as error:
             raise problem(400, "malformed", f"the body can't be read: {error!s:.200}") from None
 
-    def permissions_of(self, request: Request) -> tuple[Grants, bytes]:
+    def permissions_of(self, request: Request) -> tuple[Permissions, bytes]:
         """Return what the caller may do, and the digest of the caller's key."""
         access = self._guard.access
         if access is None:
@@ -265,11 +265,11 @@ class Executor:
             raise problem(401, "not_allowed", "send a key as `Authorization: Bearer tm_…`")
         caller = request.caller
         try:
-            return access.grants(caller), caller.digest
+            return access.permissions(caller), caller.digest
         except NotAllowedError as error:
             if not access.catalog.is_required and not credential.strip().startswith(_CREDENTIALS):
                 # Clients of other products send some text, also where nobody asks for a key.
-                return access.grants(ANYBODY), b""
+                return access.permissions(ANYBODY), b""
             advice = (
                 error.message
                 if credential.strip()

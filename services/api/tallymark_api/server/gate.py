@@ -29,7 +29,7 @@ from tallymark_documents.problems import Problem, ProblemError, problem, problem
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotFoundError, TallymarkError
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.rules.access import Grants, Right
+from tallymark_protocol.rules.access import Permissions, Right
 from tallymark_protocol.values.keys import KEY_PREFIX
 
 PREFIX: Final = "/v1/gate/"
@@ -96,7 +96,7 @@ class _Terms(NamedTuple):
     It holds for an equal one, until `until_ns`, while the key's rights and the feature stay.
     """
 
-    grants: Grants
+    permissions: Permissions
     feature: Feature
     take: TakeRequest
     cost: int  # of the take, in the feature's amounts
@@ -138,7 +138,7 @@ class Gate:
         """Store the takes, and release the shares."""
         await self._client.close(timeout=timeout)
 
-    def allow_again(self, request: Request, grants: Grants, now_ns: int) -> bytes | None:
+    def allow_again(self, request: Request, permissions: Permissions, now_ns: int) -> bytes | None:
         """Allow a sub-request that equals an earlier one from a share, and return the response's headers; None if `answer` has to decide.
 
         Raises:
@@ -150,7 +150,7 @@ class Gate:
         known, feature, (account, code, unit, _, _, properties, _), _, policy, until_ns = terms
         takes = self._client._local_takes
         if (
-            known is grants
+            known is permissions
             and now_ns < until_ns
             and self._context.metrics.known_feature_of(code) is feature
             and takes is not None
@@ -160,13 +160,13 @@ class Gate:
         del self._from_shares[name]
         return None
 
-    async def answer(self, request: Request, grants: Grants) -> Verdict:
+    async def answer(self, request: Request, permissions: Permissions) -> Verdict:
         """Take a unit, or refuse.
 
         Raises:
             ProblemError, TallymarkError: the sub-request is invalid, or the proxy's key doesn't cover it.
         """
-        terms = await self._terms_of(request, grants)
+        terms = await self._terms_of(request, permissions)
         otherwise = _allows_otherwise(request) and self._has_outbox
         account, code, _, _, _, properties, _ = terms.take
         subject = (account, code, *(properties or {}).items())
@@ -211,10 +211,10 @@ class Gate:
         ask = self._client._take_beside_shares if self._has_outbox else self._client._take_one
         return await ask(take, otherwise, timeout)
 
-    async def _terms_of(self, request: Request, grants: Grants) -> _Terms:
-        check_rights(grants, _PERMIT)
+    async def _terms_of(self, request: Request, permissions: Permissions) -> _Terms:
+        check_rights(permissions, _PERMIT)
         code, account, properties = unquote(_metric_in(request)), _account(request), _properties(request)
-        await check(self._context, grants, [Need(_PERMIT.rights, [account], [code])])
+        await check(self._context, permissions, [Need(_PERMIT.rights, [account], [code])])
         if (schema := await self._context.metrics.lookup(code)) is None:
             is_feature = self._context.metrics.has(grants_metric(code))
             raise (
@@ -226,7 +226,9 @@ class Gate:
             raise _no_feature(code)
         unit = 10 ** (schema.places or 0)
         rate = next(draw for draw in feature.draws if draw.metric == code).rate_of(properties)
-        return _Terms(grants, feature, TakeRequest(account, code, unit, None, None, properties), unit * rate)
+        return _Terms(
+            permissions, feature, TakeRequest(account, code, unit, None, None, properties), unit * rate
+        )
 
     def _limit_line(self, taken: Taken, terms: _Terms) -> bytes:
         """Return the header `RateLimit`, which counts requests; nothing if there is no limit."""

@@ -16,7 +16,7 @@ from tallymark_documents.problems import Problem, ProblemError, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.rules.access import (
     EVERYTHING,
-    Grants,
+    Permissions,
     Right,
     check_accounts,
     check_metrics,
@@ -26,18 +26,18 @@ from tallymark_protocol.rules.access import (
 )
 
 
-def check_rights(grants: Grants, permit: Permit) -> None:
+def check_rights(permissions: Permissions, permit: Permit) -> None:
     """Refuse a caller whose key covers no request of a route, whatever the body says.
 
     Raises NotAllowedError.
     """
-    if grants is EVERYTHING:
+    if permissions is EVERYTHING:
         return
-    check_right(grants, *permit.rights)
-    if grants.is_customer and not permit.for_customers:
+    check_right(permissions, *permit.rights)
+    if permissions.is_customer and not permit.for_customers:
         raise NotAllowedError("a customer token reads its account's totals, and nothing else")
     if permit.also is not None:
-        permit.also(grants)
+        permit.also(permissions)
 
 
 async def read_and_check(context: ApiContext, call: Call, permit: Permit) -> Call:
@@ -50,31 +50,33 @@ async def read_and_check(context: ApiContext, call: Call, permit: Permit) -> Cal
     """
     if permit.reads is not None:
         reading = await permit.reads(context, call)
-        await check(context, call.grants, reading.needs)
+        await check(context, call.permissions, reading.needs)
         return msgspec.structs.replace(call, document=reading.document)
-    if (grants := call.grants).accounts is not None or grants.metrics is not None:
-        await check(context, grants, [Need(permit.rights, permit.accounts(call), permit.metrics(call))])
-    elif grants is not EVERYTHING:
-        check_right(grants, *permit.rights)
+    if (permissions := call.permissions).accounts is not None or permissions.metrics is not None:
+        await check(context, permissions, [Need(permit.rights, permit.accounts(call), permit.metrics(call))])
+    elif permissions is not EVERYTHING:
+        check_right(permissions, *permit.rights)
     return call
 
 
-async def check(context: ApiContext, grants: Grants, needs: Sequence[Need]) -> None:
+async def check(context: ApiContext, permissions: Permissions, needs: Sequence[Need]) -> None:
     """Refuse a request whose needs a key doesn't cover. Raises NotAllowedError."""
-    if grants is EVERYTHING:
+    if permissions is EVERYTHING:
         return
     for need in needs:
-        check_right(grants, *need.rights)
+        check_right(permissions, *need.rights)
         codes = None if need.metrics is None else list(need.metrics)
-        if grants.metrics is not None:
+        if permissions.metrics is not None:
             if codes is None:
                 raise NotAllowedError("the key is bound to metrics, and this request concerns others as well")
-            check_metrics(grants, codes)
-        if grants.accounts is not None:
-            await _check_accounts(context, grants, need, codes or ())
+            check_metrics(permissions, codes)
+        if permissions.accounts is not None:
+            await _check_accounts(context, permissions, need, codes or ())
 
 
-async def _check_accounts(context: ApiContext, grants: Grants, need: Need, codes: Sequence[str]) -> None:
+async def _check_accounts(
+    context: ApiContext, permissions: Permissions, need: Need, codes: Sequence[str]
+) -> None:
     if Right.READ in need.rights:
         for code in codes:
             check_shown(code)
@@ -86,7 +88,7 @@ async def _check_accounts(context: ApiContext, grants: Grants, need: Need, codes
             # name.
             account = int(account)
         number = await context.client.account_number(account) if isinstance(account, str) else account
-        check_accounts(grants, [number])
+        check_accounts(permissions, [number])
 
 
 def without_others(

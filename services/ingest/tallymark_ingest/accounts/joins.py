@@ -49,7 +49,7 @@ from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.account_months import base_of
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.rules import joins
-from tallymark_protocol.rules.access import EVERYTHING, Grants, covers_feature
+from tallymark_protocol.rules.access import EVERYTHING, Permissions, covers_feature
 from tallymark_protocol.rules.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.catalogs.erasures import erased_error, erasure_key
@@ -107,8 +107,8 @@ class JoinAdmin:
         self._with_credits: tuple[int, list[JoinRecord]] = 0, []  # as of a version of the joins
         self._known = Joins()
 
-    async def answer(self, call: JoinCall, grants: Grants = EVERYTHING) -> JoinsResult:
-        """Carry out a call. A list has the credits of the features that the caller's `grants` cover.
+    async def answer(self, call: JoinCall, permissions: Permissions = EVERYTHING) -> JoinsResult:
+        """Carry out a call. A list has the credits of the features that the caller's `permissions` cover.
 
         Raises:
             InvalidRequestError: the accounts can't be joined; the message says why.
@@ -119,7 +119,7 @@ class JoinAdmin:
         if call.account_id is not None:
             check_account_id(call.account_id)
         if isinstance(call, JoinList):
-            records = [_covered(record, grants) for record in await self._listed(call.account_id)]
+            records = [_covered(record, permissions) for record in await self._listed(call.account_id)]
             item = await self._coordinator.get(metric_key(call.metric_code)) if call.metric_code else None
             return await self._shown(records, None if item is None else metric_of(item).uid)
         if isinstance(call, JoinSettle):
@@ -393,13 +393,13 @@ def _running_since(metric: MetricRecord, billings: list[BillingResult], now_ns: 
     return max(starts, default=0)
 
 
-def _covered(record: JoinRecord, grants: Grants) -> JoinRecord:
+def _covered(record: JoinRecord, permissions: Permissions) -> JoinRecord:
     """Return a record without the features of which a caller may not know."""
     return msgspec.structs.replace(
         record,
-        credits=[credit for credit in record.credits if covers_feature(grants, credit.feature)],
+        credits=[credit for credit in record.credits if covers_feature(permissions, credit.feature)],
         moved=record.moved
-        and {code: amount for code, amount in record.moved.items() if covers_feature(grants, code)},
+        and {code: amount for code, amount in record.moved.items() if covers_feature(permissions, code)},
     )
 
 

@@ -402,24 +402,26 @@ def _is_wanted(entry: AuditEntry, call: AuditList) -> bool:
 
 def _shown(entry: AuditEntry, actor: Actor) -> AuditEntry | None:
     """Return an entry as a caller may see it; None unless the caller's key covers the change."""
-    grants, error = actor.grants, entry.error
+    permissions, error = actor.permissions, entry.error
     metrics = [
         code
         for code in entry.metrics
-        if code != ALL_FEATURES and (grants.metrics is None or code in grants.metrics)
+        if code != ALL_FEATURES and (permissions.metrics is None or code in permissions.metrics)
     ]
-    if entry.kind.startswith("key_") and Right.ADMIN not in grants.rights:
+    if entry.kind.startswith("key_") and Right.ADMIN not in permissions.rights:
         return None
-    if grants.accounts is not None and not (entry.accounts and grants.accounts.keys() >= {*entry.accounts}):
+    if permissions.accounts is not None and not (
+        entry.accounts and permissions.accounts.keys() >= {*entry.accounts}
+    ):
         return None
-    if grants.metrics is not None and metrics[:1] != (
+    if permissions.metrics is not None and metrics[:1] != (
         entry.metrics[:1] or None
     ):  # later ones are second metrics
         return None
     if error is not None:
         failure = error_from_wire(error.code, error.retriable, error.message, error.details)
-        hide_others(failure, grants.metrics)
+        hide_others(failure, permissions.metrics)
         error = to_wire(failure)
-    is_bound = grants.accounts is not None or grants.metrics is not None
+    is_bound = permissions.accounts is not None or permissions.metrics is not None
     key = _OTHER_KEY if is_bound and entry.key not in {"", actor.key} else entry.key
     return msgspec.structs.replace(entry, key=key, metrics=metrics, error=error)

@@ -48,7 +48,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.access import Grants, covers_feature
+from tallymark_protocol.rules.access import Permissions, covers_feature
 from tallymark_protocol.rules.shares import highest_rate, share_size, usable_until_ns
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.auth.delegation import with_right_to_read
@@ -87,7 +87,7 @@ class ShareCalls:
         self._ask_leader = ask_leader
         self._connected = connected
 
-    async def answer(self, call: ShareGet, grants: Grants) -> Share:
+    async def answer(self, call: ShareGet, permissions: Permissions) -> Share:
         """Reserve a share, or say that the server decides each take.
 
         Raises:
@@ -106,7 +106,7 @@ class ShareCalls:
         if not feature or isinstance(self._clock, TestClock):
             usable_ns = limits.SHARE_USABLE_SECONDS * SECOND_NS
             return Share(0, "", 0, 0, None, usable_ns, self._clock.now_ns(), drawing.count_only)
-        if not covers_feature(grants, feature) or (
+        if not covers_feature(permissions, feature) or (
             call.covered is not None and grants_metric(feature) not in call.covered
         ):
             raise NotAllowedError(

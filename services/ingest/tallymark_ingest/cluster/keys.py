@@ -34,7 +34,7 @@ from tallymark_protocol.messages import (
     KeyToken,
     TokenResult,
 )
-from tallymark_protocol.rules.access import Grants, Right
+from tallymark_protocol.rules.access import Permissions, Right
 from tallymark_protocol.values.account_names import account_of
 from tallymark_protocol.values.keys import SECRET_BYTES, TokenClaims, sign
 from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, KeyRecord, Required, TokenSecrets
@@ -90,7 +90,7 @@ class KeyAdmin:
         self._cluster_mark = cluster_mark
         self._has_admin_key = has_admin_key
 
-    async def answer(self, call: KeyCall, caller: Grants, issuer: bytes) -> KeysResult | TokenResult:
+    async def answer(self, call: KeyCall, caller: Permissions, issuer: bytes) -> KeysResult | TokenResult:
         """Carry out one call.
 
         Args:
@@ -112,7 +112,7 @@ class KeyAdmin:
             case KeyRenewTokens():
                 return await self._renew(call)
 
-    async def _create(self, call: KeyCreate, caller: Grants) -> KeysResult:
+    async def _create(self, call: KeyCreate, caller: Permissions) -> KeysResult:
         if (
             not call.name
             or len(call.name.encode()) > limits.KEY_NAME_BYTES_MAX

@@ -12,7 +12,7 @@ from tallymark_ingest.definitions.metrics import MetricsAdmin
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
 from tallymark_protocol.model import Draw, Feature, MetricSchema
-from tallymark_protocol.rules.access import Grants, check_metrics
+from tallymark_protocol.rules.access import Permissions, check_metrics
 from tallymark_protocol.rules.model_calls import quote
 
 _KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed
@@ -50,7 +50,7 @@ class KnownFeatures:
         self.draws = {draw.metric: (feature.code, draw) for feature in features for draw in feature.draws}
         self._known_until, self._known_revision = now + _KNOWN_S, revision
 
-    async def quote(self, call: ModelQuoteGet, grants: Grants) -> ModelQuote:
+    async def quote(self, call: ModelQuoteGet, permissions: Permissions) -> ModelQuote:
         """Return what a model call can cost. Only present definitions refuse a call.
 
         Raises:
@@ -67,5 +67,5 @@ class KnownFeatures:
             if call.feature not in self._features:
                 raise unknown_feature(call.feature)
             found = quote(call, self._features[call.feature], self.metrics)
-        check_metrics(grants, found.metrics.values())
+        check_metrics(permissions, found.metrics.values())
         return found

@@ -79,7 +79,7 @@ class SingleChanges:
         if isinstance(call, EventVoid):
             asked = await self._prepared(asked, call, actor)
         found = await self._carry_out(asked)
-        return found if actor.is_operation else covered_result(found, actor.grants.metrics)
+        return found if actor.is_operation else covered_result(found, actor.permissions.metrics)
 
     async def void_unaudited(self, call: EventVoid) -> VoidResult | None:
         """Void an event without an entry in the audit log; return None if there is no such event.

@@ -107,7 +107,7 @@ class OperationCalls:
         Raises:
             TallymarkError: the request is refused, or the operation has failed.
         """
-        check(actor.grants, call)
+        check(actor.permissions, call)
         request, name = call.request, call.name
         if not _NAME.fullmatch(name) or isinstance(request, EraseRequest):
             raise InvalidRequestError(
@@ -121,7 +121,7 @@ class OperationCalls:
                 code=ErrorCode.TOO_LARGE,
             )
         digest = hashlib.blake2b(
-            encode([actor.key, rights_of(actor.grants)]) + encoded, digest_size=16
+            encode([actor.key, rights_of(actor.permissions)]) + encoded, digest_size=16
         ).digest()
         await self._catalog.wait_current()
         if name not in self._catalog.records:
@@ -136,7 +136,7 @@ class OperationCalls:
         covered = [
             code
             for code in status.entry.metrics
-            if actor.grants.metrics is None or code in actor.grants.metrics
+            if actor.permissions.metrics is None or code in actor.permissions.metrics
         ]
         return msgspec.structs.replace(status, entry=msgspec.structs.replace(status.entry, metrics=covered))
 
@@ -156,7 +156,7 @@ class OperationCalls:
 
     async def _store(self, name: str, request: OperationRequest, actor: Actor, digest: bytes) -> str:
         record = OperationRecord(
-            await self._entry_of(name, request, actor), digest, request, rights_of(actor.grants)
+            await self._entry_of(name, request, actor), digest, request, rights_of(actor.permissions)
         )
         await self._check_loads(request)
         await check_nodes(

@@ -53,7 +53,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.account_months import NO_BILLINGS
 from tallymark_protocol.rules.corrections import check_same, reverted_error
 from tallymark_protocol.values.partitions import Partitioning
-from tallymark_runtime.auth.delegation import current_grants, with_metrics
+from tallymark_runtime.auth.delegation import current_permissions, with_metrics
 
 _REVIEW_S: Final = 2.0  # a longer review goes on by itself
 _RECOUNTS_MAX: Final = 8  # of an event that other corrections keep replacing
@@ -329,7 +329,9 @@ async def _recount_seconds(run: Run, recounts: Sequence[CorrectionTerms]) -> lis
 
 
 def _voided(found: VoidResult) -> Outcome:
-    found = covered_result(msgspec.structs.replace(found, is_new=True, recounts=[]), current_grants().metrics)
+    found = covered_result(
+        msgspec.structs.replace(found, is_new=True, recounts=[]), current_permissions().metrics
+    )
     return Outcome(True, msgspec.structs.replace(found, event=None, reason=""), found)
 
 
@@ -346,7 +348,7 @@ async def _with_effect(
     effects = await run.client.corrections._ask(
         dry_run, terms, sorted(terms.until), STEP_S, lambda _: run.heartbeat()
     )
-    covered = _sum([covered_effect(one, current_grants().metrics) for one in effects])
+    covered = _sum([covered_effect(one, current_permissions().metrics) for one in effects])
     effect = msgspec.structs.replace(covered, uncorrected=_sum(effects).uncorrected)
     return await run.save(msgspec.structs.replace(plan, effect=effect))
 
@@ -391,15 +393,18 @@ def _sum(effects: Sequence[CorrectionEffect]) -> CorrectionEffect:
 
 
 def _outcome(terms: CorrectionTerms, effects: Sequence[CorrectionEffect], plan: _Findings) -> Outcome:
-    grants, is_new = current_grants(), plan.is_new
+    permissions, is_new = current_permissions(), plan.is_new
     shown = [
-        msgspec.structs.replace(covered_effect(effect, grants.metrics), is_new=is_new) for effect in effects
+        msgspec.structs.replace(covered_effect(effect, permissions.metrics), is_new=is_new)
+        for effect in effects
     ]
     brief = _sum(shown)
     if plan.effect is not None and (
         brief.events < plan.effect.events or not all(one.is_new for one in effects)
     ):
-        brief = covered_effect(plan.effect, grants.metrics)  # an earlier attempt has done some of the work
+        brief = covered_effect(
+            plan.effect, permissions.metrics
+        )  # an earlier attempt has done some of the work
         shown = [
             msgspec.structs.replace(
                 brief, changes=[change for one in shown for change in one.changes], is_new=is_new

@@ -31,8 +31,8 @@ from tallymark_runtime.catalogs.operations import (
     OperationCatalog,
     OperationRecord,
     concerns,
-    grants_in,
     owner_key,
+    permissions_in,
     record_key,
     shares_accounts,
     without_erased,
@@ -241,7 +241,7 @@ class Runner:
         began_s, heartbeats = loop.time(), run.record.entry.heartbeats
         while True:
             try:
-                with on_behalf_of(grants_in(run.record.rights)):
+                with on_behalf_of(permissions_in(run.record.rights)):
                     return await STEPS[type(request)](run, request), None
             except TakenOverError:
                 raise

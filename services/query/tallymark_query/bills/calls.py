@@ -26,7 +26,7 @@ from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec, resolve
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import OWN_KINDS, to_spec
-from tallymark_protocol.rules.access import EVERYTHING, Grants
+from tallymark_protocol.rules.access import EVERYTHING, Permissions
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import is_empty
 from tallymark_protocol.values.identifiers import check_account_id
@@ -60,12 +60,12 @@ class BillCalls:
         await self._reviews.close()
         await self._around.close()
 
-    async def answer(self, call: BillsCall, grants: Grants, *, is_node: bool) -> Message:
-        """Answer a call that the caller's grants cover. Raises TallymarkError."""
+    async def answer(self, call: BillsCall, permissions: Permissions, *, is_node: bool) -> Message:
+        """Answer a call that the caller's permissions cover. Raises TallymarkError."""
         if call.account_id is not None:
             check_account_id(call.account_id)
         if isinstance(call, QueryBills):
-            return await self.bills(call, grants)
+            return await self.bills(call, permissions)
         if not is_node and (isinstance(call, ClosingStep) or call.operation):
             raise NotAllowedError("only nodes of the cluster may make this call")
         if isinstance(call, ClosingStep):
@@ -82,7 +82,7 @@ class BillCalls:
             for partition in range(self._count) if call.partition < 0 else [call.partition]:
                 await self._reviews.of_partition(partition, call.operation)
 
-    async def bills(self, call: QueryBills, grants: Grants) -> BillsPage:
+    async def bills(self, call: QueryBills, permissions: Permissions) -> BillsPage:
         """Return the bills of an account, or a page."""
         if len(set(call.group_by)) < len(call.group_by):
             raise InvalidRequestError("a dimension is given twice")
@@ -91,8 +91,12 @@ class BillCalls:
         partition, after = (
             self._position(call.cursor, joins) if account is None else (self._reader.home(account), -1)
         )
-        if grants.metrics is not None:
-            covered = grants.metrics if call.covered is None else grants.metrics.intersection(call.covered)
+        if permissions.metrics is not None:
+            covered = (
+                permissions.metrics
+                if call.covered is None
+                else permissions.metrics.intersection(call.covered)
+            )
             call = msgspec.structs.replace(call, covered=sorted(covered))
         read = BillsRead(call, View.SHOWN, None if account is None else [account], after)
         page = await (
@@ -109,7 +113,7 @@ class BillCalls:
         has_more = account is None and position[0] < self._count
         return BillsPage(
             page.stored.sources,
-            [_for_customer(bill) for bill in bills] if grants.is_customer else bills,
+            [_for_customer(bill) for bill in bills] if permissions.is_customer else bills,
             page.unanswered,
             ".".join(map(str, (self._count, joins.version, *position))) if has_more else "",
             page.stored.counting,

@@ -173,7 +173,7 @@ async def create(context: ApiContext, call: Call) -> Answer:
     schema = schema_of(_wanted(call))
     is_new = await context.metrics.lookup(schema.code) is None
     with with_right_to_read():
-        lacks_events = is_new and call.grants.metrics is None and await with_events(context, schema)
+        lacks_events = is_new and call.permissions.metrics is None and await with_events(context, schema)
     if lacks_events:
         # Lago would count them.
         raise InvalidRequestError(
@@ -187,7 +187,7 @@ async def create(context: ApiContext, call: Call) -> Answer:
 
 async def covered(context: ApiContext, call: Call) -> list[MetricSchema]:
     """Return the metrics that the caller's key covers, without those that features keep their grants in."""
-    codes = call.grants.metrics
+    codes = call.permissions.metrics
     found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
     return [schema for schema in found if (codes is None or schema.code in codes) and not schema.is_internal]
 

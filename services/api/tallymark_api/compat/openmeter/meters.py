@@ -170,7 +170,7 @@ async def create(context: ApiContext, call: Call) -> Answer:
     try:
         known, meter = await found_meter(context, schema.code)
     except NotFoundError:
-        if call.grants.metrics is None:  # no other key can make a metric that counts a type
+        if call.permissions.metrics is None:  # no other key can make a metric that counts a type
             with with_right_to_read():
                 schema = await with_history(context, schema)
     else:
@@ -201,7 +201,7 @@ async def listed(context: ApiContext, call: Call) -> Answer:
             "meters are always ordered by slug, and deleted meters aren't listed: leave the parameter out "
             f"({error!s:.200})"
         ) from None
-    covered = call.grants.metrics
+    covered = call.permissions.metrics
     found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
     meters = _meters([schema for schema in found if covered is None or schema.code in covered], found)
     size = max(1, len(meters) if listing.page_size is None else listing.page_size)

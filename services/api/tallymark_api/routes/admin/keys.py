@@ -149,17 +149,19 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
 
 async def show_rights(_: ApiContext, call: Call) -> Answer:
     """Return what the caller may do."""
-    grants = call.grants
+    permissions = call.permissions
     return Answer(
         200,
         RightsOut(
-            allow=[right.value for right in Right if right in grants.rights],
+            allow=[right.value for right in Right if right in permissions.rights],
             accounts=None
-            if grants.accounts is None
-            else sorted(name or str(number) for number, name in grants.accounts.items()),
-            metrics=None if grants.metrics is None else sorted(grants.metrics),
-            is_customer=grants.is_customer,
-            sets_caps=grants.sets_caps if grants.is_customer else Right.CREDIT in grants.rights,
+            if permissions.accounts is None
+            else sorted(name or str(number) for number, name in permissions.accounts.items()),
+            metrics=None if permissions.metrics is None else sorted(permissions.metrics),
+            is_customer=permissions.is_customer,
+            sets_caps=permissions.sets_caps
+            if permissions.is_customer
+            else Right.CREDIT in permissions.rights,
         ),
     )
 

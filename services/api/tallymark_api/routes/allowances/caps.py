@@ -69,9 +69,9 @@ class CapStateDocuments(msgspec.Struct, frozen=True):
 
 
 async def _answer(context: ApiContext, call: Call, found: Sequence[CapState]) -> Answer:
-    found = found if Right.READ in call.grants.rights else []
+    found = found if Right.READ in call.permissions.rights else []
     decimals = await decimals_by_feature(
-        context, {one.feature for one in found if covers_feature(call.grants, one.feature)}
+        context, {one.feature for one in found if covers_feature(call.permissions, one.feature)}
     )
     return Answer(
         200,
@@ -102,7 +102,7 @@ async def set_cap(context: ApiContext, call: Call) -> Answer:
         wanted.feature,
         cap_of(wanted.cap, await decimals_of(context, wanted.feature)),
         expires_at=wanted.expires_at,
-        by_customer=wanted.by_customer or call.grants.is_customer,
+        by_customer=wanted.by_customer or call.permissions.is_customer,
         timeout=limits.CALL_SECONDS,
     )
     return await _answer(context, call, found)
@@ -115,7 +115,7 @@ async def remove_cap(context: ApiContext, call: Call) -> Answer:
         values.account(wanted.account),
         wanted.feature,
         wanted.code,
-        by_customer=wanted.by_customer or call.grants.is_customer,
+        by_customer=wanted.by_customer or call.permissions.is_customer,
         temporary=wanted.temporary,
         timeout=limits.CALL_SECONDS,
     )

@@ -147,7 +147,7 @@ class _ViewReader:
 
     def __init__(self, context: ApiContext, call: Call) -> None:
         params: ViewParams = call.params
-        self._context, self._client, self._grants = context, context.client, call.grants
+        self._context, self._client, self._permissions = context, context.client, call.permissions
         self._account = named_account(call)
         self._name = params.account or own_name(call)
         self._features = _codes(params.features, params.metrics)
@@ -162,7 +162,7 @@ class _ViewReader:
             account=self._name,
             as_of=rfc3339(self._now_ns),
             has_test_clock=self._context.has_test_clock,
-            sets_caps=self._grants.sets_caps,
+            sets_caps=self._permissions.sets_caps,
             subscriptions=subscriptions,
             features=features,
             month=month,
@@ -179,12 +179,12 @@ class _ViewReader:
             return await reading
         except (InvalidRequestError, NotFoundError, NotAllowedError) as error:
             if code:
-                hide_others(error, self._grants.metrics)
+                hide_others(error, self._permissions.metrics)
                 self._unanswered[code] = error.message
             return None
 
     async def _subscriptions(self) -> list[SubscriptionDocument]:
-        if self._grants.metrics is not None:
+        if self._permissions.metrics is not None:
             return []
         found = await self._client.subscriptions(self._account, include_paused=True)
         decimals = await decimals_by_feature(self._context, {code for one in found for code in one.overrides})
@@ -197,7 +197,7 @@ class _ViewReader:
         if self._features == []:
             return []
         found = await self._client.entitlements(self._account)
-        found = {code: one for code, one in found.items() if covers_feature(self._grants, code)}
+        found = {code: one for code, one in found.items() if covers_feature(self._permissions, code)}
         codes = self._features or sorted(
             (code for code in found if _is_held(found[code])),
             key=lambda code: (found[code].is_switch, found[code].is_switch and not found[code].amount, code),
@@ -241,7 +241,7 @@ class _ViewReader:
     # ------------------------------------------------------------ the month
 
     async def _schema(self, code: str) -> MetricSchema | None:
-        is_covered = self._grants.metrics is None or code in self._grants.metrics
+        is_covered = self._permissions.metrics is None or code in self._permissions.metrics
         return await self._context.metrics.lookup(code) if is_covered else None
 
     async def _schemas(self, bills: Sequence[Bill]) -> list[MetricSchema]:
@@ -258,7 +258,7 @@ class _ViewReader:
 
     async def _bills(self) -> list[Bill]:
         """Return the bills that may have usage of the month, or of the month before."""
-        covered = self._grants.metrics
+        covered = self._permissions.metrics
         asked = QueryBills(
             period_of_argument(Period(max(self._at_ns - 63 * _DAY_NS, 0), self._at_ns + 63 * _DAY_NS)),
             await self._client._registered_number(self._account, limits.CALL_SECONDS),

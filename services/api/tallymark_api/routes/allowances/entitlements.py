@@ -99,7 +99,7 @@ async def list_entitlements(context: ApiContext, call: Call) -> Answer:
     found = await context.client.entitlements(named_account(call), timeout=limits.CALL_SECONDS)
     name = call.params.account or own_name(call)
     decimals = await decimals_by_feature(
-        context, [code for code in found if covers_feature(call.grants, code)]
+        context, [code for code in found if covers_feature(call.permissions, code)]
     )
     return Answer(
         200,
@@ -153,7 +153,7 @@ def _estimate_document(found: Estimate, decimals: int | None) -> EstimateDocumen
 
 def own_name(call: Call) -> str:
     """Return the account of a customer token, as its holder knows it."""
-    [(number, name)] = (call.grants.accounts or {}).items()
+    [(number, name)] = (call.permissions.accounts or {}).items()
     return name or str(number)
 
 

@@ -50,7 +50,7 @@ async def list_features(context: ApiContext, call: Call) -> Answer:
             [
                 await _document_of(context, feature)
                 for feature in found
-                if covers_feature(call.grants, feature.code)
+                if covers_feature(call.permissions, feature.code)
             ]
         ),
     )

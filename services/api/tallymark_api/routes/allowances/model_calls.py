@@ -54,7 +54,7 @@ async def quote(context: ApiContext, call: Call) -> Answer:
     """Return what a model call can cost."""
     asked = ModelQuoteGet(**msgspec.structs.asdict(call.document))
     found = await context.client._quote(asked, limits.CALL_SECONDS)
-    check_metrics(call.grants, found.metrics.values())
+    check_metrics(call.permissions, found.metrics.values())
     variants = [Variant(one.name, one.tier, one.above) for one in found.variants]
     amount = values.shown(found.amount, found.decimals)
     return Answer(

@@ -86,7 +86,7 @@ async def share(context: ApiContext, call: Call) -> Answer:
     """Reserve a share."""
     asked: NewShare = call.document
     wanted, decimals = await stored_value(context, asked.metric, asked.wanted)
-    covered = call.grants.metrics
+    covered = call.permissions.metrics
     found = await context.client._share(
         values.account(asked.account),
         asked.metric,

@@ -80,7 +80,7 @@ class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
 async def list_bills(context: ApiContext, call: Call) -> Answer:
     """Return the bills of an account, or a page of all."""
     params: BillParams = call.params
-    client, account, covered = context.client, asked_account(call), call.grants.metrics
+    client, account, covered = context.client, asked_account(call), call.permissions.metrics
     asked = QueryBills(
         period_of_argument(period_of(params)),
         None if account is None else await client._registered_number(account, limits.CALL_SECONDS),
@@ -92,7 +92,7 @@ async def list_bills(context: ApiContext, call: Call) -> Answer:
     page = await bill_page(client, asked, limits.CALL_SECONDS)
     document = BillDocuments([], {name_of(one): one.reason for one in page.unanswered}, page.cursor or None)
     bills = (
-        bill_document(bill, context.metrics.unit_name, is_for_customer=call.grants.is_customer)
+        bill_document(bill, context.metrics.unit_name, is_for_customer=call.permissions.is_customer)
         for bill in bills_of(page)
     )
     return Answer(200, await with_rows(document, "bills", bills))

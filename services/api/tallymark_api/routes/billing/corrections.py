@@ -199,7 +199,7 @@ async def revert(context: ApiContext, call: Call) -> Answer:
     """End a correction."""
     code, name, account = call.path["code"], call.path["name"], _account(call.params)
     found = await context.client.corrections.get(code, name, account=account, timeout=_TIMEOUT)
-    check_subject(call.grants, code, found.terms.choice.account_id)
+    check_subject(call.permissions, code, found.terms.choice.account_id)
     effect = await context.client.corrections.revert(code, name, account=account, timeout=_TIMEOUT)
     return Answer(200, await _effect(context, call, effect))
 
@@ -256,7 +256,7 @@ async def _decimals(context: ApiContext, change: TotalChange) -> int | None:
 
 
 async def _effect(context: ApiContext, call: Call, effect: CorrectionEffect) -> EffectOut:
-    code, covered = effect.terms.metric_code, call.grants.metrics
+    code, covered = effect.terms.metric_code, call.permissions.metrics
     schema = await context.metrics.lookup(code)
     decimals = {code: None if schema is None else schema.places}
     changes = [change for change in effect.changes if covered is None or change.metric_code in covered]

@@ -140,7 +140,7 @@ async def explain(context: ApiContext, call: Call) -> Answer:
     period = await billed_period(context.client, params, params.metric, account)
     found = await context.client.explain(account, params.metric, period, timeout=limits.CALL_SECONDS)
     document = _explained(found, params.account)
-    if found.refusals is not None and covers_feature(call.grants, found.refusals.feature):
+    if found.refusals is not None and covers_feature(call.permissions, found.refusals.feature):
         document = msgspec.structs.replace(
             document, refusals=await refusal_documents(context, found.refusals)
         )

@@ -160,7 +160,7 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
     if (
         isinstance(call.params, StoreParams)
         and call.params.partial == "true"
-        and call.grants is not EVERYTHING
+        and call.permissions is not EVERYTHING
     ):
         reader.refuse_uncovered()
     return reader.reading(counting)
@@ -226,8 +226,8 @@ class Reader:
 
     def refuse_uncovered(self) -> None:
         """Refuse the events that the caller's key doesn't cover, so that the others can be stored."""
-        grants = self._call.grants
-        refusals = ingest_refusals(grants._replace(accounts=None), [(0, code) for code in self.schemas])
+        permissions = self._call.permissions
+        refusals = ingest_refusals(permissions._replace(accounts=None), [(0, code) for code in self.schemas])
         uncovered = {code: why for code, why in zip(self.schemas, refusals, strict=True) if why}
         self.schemas = {code: schema for code, schema in self.schemas.items() if code not in uncovered}
         # The caller isn't told whether a metric exists that its key doesn't cover.
@@ -238,7 +238,7 @@ class Reader:
             for one in self.refused
         ]
         events, places, self.events, self.places = self.events, self.places, [], []
-        refusals = ingest_refusals(grants, [(event.account_id, event.metric_code) for event in events])
+        refusals = ingest_refusals(permissions, [(event.account_id, event.metric_code) for event in events])
         for event, place, why in zip(events, places, refusals, strict=True):
             if why:
                 self.refused.append(
@@ -304,7 +304,7 @@ async def _counted(
 
 def _needs(call: Call, events: list[Event], metrics: Iterable[str]) -> list[Need]:
     """Return what storing events needs: one right for all of a kind."""
-    accounts = None if call.grants.accounts is None else {event.account_id for event in events}
+    accounts = None if call.permissions.accounts is None else {event.account_id for event in events}
     return [Need((right,), accounts, metrics) for right in rights_to_store(metrics) or {Right.INGEST}]
 
 

@@ -42,7 +42,7 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
         raise InvalidRequestError(
             "version adds events to a version of a load: name the load with load, and leave replace out"
         )
-    covered = call.grants.metrics
+    covered = call.permissions.metrics
     schemas = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
     assert context.readers is not None, "the service has readers"
     reader = await call.hold(context.readers.reader(call.body, call.caller))
@@ -51,7 +51,7 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
         len(call.body),
         list(schemas),
         None if covered is None else [*covered],
-        names_accounts=call.grants.accounts is not None,
+        names_accounts=call.permissions.accounts is not None,
         now_ns=context.now_ns(),
     )
     found: FileRead = await reader.ask(wanted, call.body, seconds=limits.FILE_SECONDS)
@@ -89,7 +89,7 @@ async def load_file(context: ApiContext, call: Call) -> Answer:
             params.load,
             replaces=params.replace == "true",
             mark=params.version[-MARK_DIGITS:] or _mark(call),
-            covered=call.grants.metrics,
+            covered=call.permissions.metrics,
             metric=params.metric or "",
         )
         for metric in read.found.look.metrics:

@@ -87,7 +87,7 @@ async def list_joins(context: ApiContext, call: Call) -> Answer:
 async def _document(context: ApiContext, call: Call, found: Join) -> JoinOut:
     moved = {}
     for feature, amount in (found.credits or {}).items():
-        if covers_feature(call.grants, feature):
+        if covers_feature(call.permissions, feature):
             schema = await context.metrics.lookup(grants_metric(feature))
             moved[feature] = values.shown(amount, None if schema is None else schema.decimals)
     return JoinOut(

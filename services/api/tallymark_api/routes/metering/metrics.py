@@ -39,7 +39,7 @@ async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tupl
         AlreadyExistsError: there is a metric with this code and another schema.
         NotAllowedError: the caller's key doesn't cover all events that the metric would count.
     """
-    covered = call.grants.metrics
+    covered = call.permissions.metrics
     if covered is not None and await context.metrics.lookup(schema.code) is None:
         check_source(covered, schema.source, None)
     try:
@@ -54,7 +54,7 @@ async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tupl
 
 async def list_metrics(context: ApiContext, call: Call) -> Answer:
     """Return the metrics that the caller's key covers."""
-    covered = call.grants.metrics
+    covered = call.permissions.metrics
     found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
     return Answer(
         200, Metrics([document_of(schema) for schema in found if covered is None or schema.code in covered])
@@ -73,7 +73,7 @@ async def update_metric(context: ApiContext, call: Call) -> Answer:
     schema = schema_of(call.document)
     if schema.code != call.path["code"]:
         raise InvalidRequestError("the code in the body differs from the code in the path")
-    covered = call.grants.metrics
+    covered = call.permissions.metrics
     if covered is not None:
         known = await context.client.metrics.get(schema.code, timeout=limits.CALL_SECONDS)
         check_source(covered, schema.source, known.source)

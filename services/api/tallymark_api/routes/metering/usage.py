@@ -143,9 +143,9 @@ def asked_account(call: Call) -> int | str | None:
     """Return the account that a question is about; None: all."""
     if call.params.account is not None:
         return values.account(call.params.account)
-    if call.grants.is_customer and call.grants.accounts is not None:
+    if call.permissions.is_customer and call.permissions.accounts is not None:
         # A customer token is for one account, which its holder needn't name.
-        return next(iter(call.grants.accounts))
+        return next(iter(call.permissions.accounts))
     return None
 
 
